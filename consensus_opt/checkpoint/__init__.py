@@ -28,7 +28,6 @@ from typing import Any
 
 from torch import nn
 
-from consensus_opt._log import warn
 from consensus_opt.checkpoint import drafts, folders, model_state
 from consensus_opt.checkpoint._marks import mark_of, marked, of_all_ranks
 from consensus_opt.checkpoint.files import check_readable, read, write
@@ -173,10 +172,10 @@ def _load(
         _check_one_save(state, of_all_ranks(transport, mark_of(worker)))
     with raise_on_all_ranks(transport, f"load {state}"):
         if not same and _has_private(model, optimizer):
-            warn(
-                f"{state} has {saved} workers' files, and this job needs {files}: all ranks get "
-                "the experts of rank 0; checkpoint.members() returns those of each",
-                stacklevel=2,
+            raise ValueError(
+                f"it has {saved} workers' files, this job needs {files}, and each rank has its own "
+                "experts; resume with as many ranks as saved it, or load the experts yourself from "
+                "checkpoint.members()"
             )
         model_state.load_into(model, weights)
         others = worker["others" if same else "mean of others"]

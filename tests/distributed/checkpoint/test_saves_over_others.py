@@ -79,6 +79,11 @@ def test_a_full_disk_keeps_the_earlier_checkpoint_and_mixed_files_are_refused(
     tmp_path: Path,
 ) -> None:
     run_ranks(2, save_over, tmp_path)
+    model = nn.Linear(50, 50)
+    model.bias.allreduce = False  # an expert, which one worker cannot take over from two
+    optimizer = ConsensusOptimizer(torch.optim.SGD(model.parameters()), local_sgd(9))
+    with pytest.raises(RuntimeError, match="each rank has its own experts"):
+        checkpoint.load(tmp_path / "disk 0", model, optimizer)
     shared = tmp_path / "shared"
     with pytest.raises(RuntimeError, match="2 different saves"):
         checkpoint.members(shared)
