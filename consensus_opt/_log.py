@@ -3,6 +3,9 @@
 Trainers replace ``print``, disable other loggers and ignore all warnings, without a thought of this
 package. Only a setting that names the package, or one of its messages, silences it. The exception
 is ``logging.disable()``, which hides the routine lines, but no warning.
+
+A line that cannot be written is dropped. ``logging`` and ``warnings`` alone would raise for a
+closed stream, and leave the line in a buffer with which the process later fails to exit.
 """
 
 from __future__ import annotations
@@ -10,11 +13,34 @@ from __future__ import annotations
 import logging
 import sys
 import warnings
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any
 
 _PACKAGE = "consensus_opt"
+_UNWRITABLE = (OSError, ValueError, AttributeError)
+"""What a full disk or a closed pipe, a closed stream or its encoding, and no stream raise."""
+
+
+@contextmanager
+def _dropping_failed_output() -> Iterator[None]:
+    with suppress(*_UNWRITABLE):
+        yield
+    with suppress(*_UNWRITABLE):
+        _empty_buffer(sys.stderr)
+
+
+def _empty_buffer(stream: Any) -> None:
+    """Flush a stream, or else discard its text: Python exits with status 120 if any is left."""
+    try:
+        stream.flush()
+    except OSError:
+        stream.buffer.raw.write = len  # this takes all bytes, and writes none
+        try:
+            stream.flush()
+        finally:
+            del stream.buffer.raw.write
 
 
 class _Logger(logging.Logger):
@@ -25,8 +51,9 @@ class _Logger(logging.Logger):
         return level >= self.getEffectiveLevel() and not is_disabled
 
     def handle(self, record: logging.LogRecord) -> None:
-        if self.filter(record) and not _hand_over(self, record):
-            write(record.getMessage())
+        with _dropping_failed_output():
+            if self.filter(record) and not _hand_over(self, record):
+                write(record.getMessage())
 
 
 def _hand_over(logger: logging.Logger, record: logging.LogRecord) -> bool:
@@ -53,16 +80,16 @@ LOG.setLevel(LOG.level or logging.INFO)
 
 def write(line: str) -> None:
     """Write a line to standard error, in one piece and without ``print``."""
-    with suppress(AttributeError, ValueError):  # there is no stream, or it is closed
+    with _dropping_failed_output():
         sys.stderr.write(f"{line}\n")
-        sys.stderr.flush()
 
 
 def warn(text: str, stacklevel: int = 1) -> None:
     """Issue a ``UserWarning``, or log it if the script hides or logs all warnings."""
     if _belongs_in_log(text):
         _log_once(text)
-    else:
+        return
+    with _dropping_failed_output():
         warnings.warn(text, stacklevel=stacklevel + 1)
 
 
