@@ -84,13 +84,13 @@ def write(line: str) -> None:
         sys.stderr.write(f"{line}\n")
 
 
-def warn(text: str, stacklevel: int = 1) -> None:
-    """Issue a ``UserWarning``, or log it if the script hides or logs all warnings."""
+def warn(text: str, stacklevel: int = 1, category: type[Warning] = UserWarning) -> None:
+    """Issue a warning, or log it if the script hides or logs all warnings."""
     if _belongs_in_log(text):
         _log_once(text)
         return
     with _dropping_failed_output():
-        warnings.warn(text, stacklevel=stacklevel + 1)
+        warnings.warn(text, category, stacklevel=stacklevel + 1)
 
 
 def _belongs_in_log(text: str) -> bool:

@@ -130,10 +130,12 @@ class _Guards:
             return self._join(partial(hvd.join, *args, **kwargs))
         if name in _REPLACED:
             return getattr(hvd, name)(*args, **kwargs)
-        ranks = kwargs.get("process_set", self._horovod.global_process_set).ranks
+        arguments = [*args, *kwargs.values()]
+        sets = (each for each in arguments if isinstance(each, self._horovod.ProcessSet))
+        ranks = next(sets, self._horovod.global_process_set).ranks
         if name.startswith(("broadcast", "allgather", "reducescatter")):
-            self._script.note_collective([*args, *kwargs.values()], ranks)
-        with self._script.collectives.in_horovod(ranks):
+            self._script.note_collective(arguments, ranks)
+        with self._script.collectives.in_horovod(ranks, is_blocking="_async" not in name):
             return guarded(name, original, has_handles=True)(*args, **kwargs)
 
     @property
@@ -153,6 +155,7 @@ class _Guards:
         for each in supervisors:
             each.before_join()
         last_rank = join()
+        self._script.collectives.after_join()
         own = {each.number: each.steps_taken for each in supervisors}
         of_ranks = allgather_values(own, "reports")
         for each in supervisors:
@@ -167,12 +170,6 @@ class _Guards:
         return is_complete
 
     def synchronize(self, original: Callable[[int], Any], handle: int) -> Any:
-        if not self._may_answer() or is_unguarded():
-            return self._synchronize(original, handle)
-        with self._script.collectives.in_horovod():
-            return self._synchronize(original, handle)
-
-    def _synchronize(self, original: Callable[[int], Any], handle: int) -> Any:
         if self._may_answer():
             self._handles.wait(handle, self._poll)
         self._handles.forget(handle)

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import logging
-import threading
 import time
-from functools import cache
+from functools import cache, partial
 from multiprocessing.util import Finalize
 from typing import NamedTuple
-from weakref import ref
 
 from quantiphy import Quantity
 
 from consensus_opt._advice import DIVERGING_RANKS
 from consensus_opt._log import LOG, write
-from consensus_opt.backends import launcher
+from consensus_opt.backends import launcher, threads
 from consensus_opt.rounds.guard import Guard
 from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
 from consensus_opt.rounds.monitoring.run_log import RunLog
@@ -102,13 +100,10 @@ def explain_long_wait(guard: Guard, timeout: float) -> None:
         "harmless while a whole model crosses a slow link, or while a rank evaluates or saves "
         f"alone. {DIVERGING_RANKS}."
     )
-    threading.Thread(target=_watch, args=(ref(guard), seconds, text), daemon=True).start()
+    threads.repeat(partial(_say_if_held, seconds, text), guard, seconds / 10, "consensus-opt waits")
 
 
-def _watch(guard: ref[Guard], seconds: float, text: str) -> None:
-    while guard() is not None:
-        since = getattr(guard(), "held_since", None)
-        if since is not None and time.monotonic() - since > seconds:
-            say(text)
-            return
-        time.sleep(seconds / 10)
+def _say_if_held(seconds: float, text: str, guard: Guard) -> None:
+    since = guard.held_since
+    if since is not None and time.monotonic() - since > seconds:
+        say(text)

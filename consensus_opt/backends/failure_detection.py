@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import re
-import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
-from typing import Protocol
+from typing import Any, Protocol
 
 from consensus_opt._advice import DIVERGING_RANKS, advice
+from consensus_opt.backends import threads
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.errors import RankMismatchError
 from consensus_opt.transports.pipeline import DeferredError, is_in_background
@@ -18,6 +18,7 @@ from consensus_opt.transports.pipeline import DeferredError, is_in_background
 _MAX_CHECK_SECONDS = 30.0
 _GRACE_SECONDS = 3.0
 _LAST_RANK_SECONDS = 2.0
+_BUSY_SECONDS = 1.0
 _FAILED = "failed"
 """The status of a rank whose call has timed out."""
 _AT_ONCE = "failed at once: "
@@ -75,7 +76,8 @@ class LivenessCheck:
         self._rank = rank
         self._size = size
         self._seconds = min(timeout, _MAX_CHECK_SECONDS) + _GRACE_SECONDS
-        self._absent: list[int] | None = None if keeper is None else [keeper]
+        self._keeper = keeper
+        self._absent: list[int] | None = None if keeper is None or keeper == rank else [keeper]
         self.statuses: dict[int, str] = {}
 
     @property
@@ -92,32 +94,30 @@ class LivenessCheck:
 
         If the store is unreachable, return the rank that hosts it, or None if no rank does.
         """
-        self._run(self._check, self._seconds + _GRACE_SECONDS)
+        is_busy = not self._run(self._report, _BUSY_SECONDS)
+        self._run(partial(self._check, is_busy), self._seconds + _GRACE_SECONDS)
         return self._absent
 
     def leave(self, reason: str = "") -> None:
         """Report a failure or a mismatch, which other ranks will read in their liveness check."""
         self.reason = self.reason or reason
-        self._run(partial(self._report, self.reason or self._own_status()), _GRACE_SECONDS)
+        self._run(self._report, _GRACE_SECONDS)
 
-    def _own_status(self) -> str:
-        return self.statuses.get(self._rank, _FAILED)
+    def _run(self, call: Callable[[], None], seconds: float) -> bool:
+        return threads.call_within(seconds, call)
 
-    def _run(self, call: Callable[[], None], seconds: float) -> None:
-        # In another thread, because a store's client blocks forever if the server is stopped.
-        thread = threading.Thread(target=call, daemon=True)
-        thread.start()
-        thread.join(seconds)
-
-    def _report(self, text: str) -> None:
+    def _report(self) -> None:
         with suppress(RuntimeError):
-            self._store.set(str(self._rank), text)
+            self._store.set(str(self._rank), self.reason or self.statuses.get(self._rank, _FAILED))
 
-    def _check(self) -> None:
+    def _check(self, is_busy: bool) -> None:
         with suppress(RuntimeError):
             if self.reason:
                 return
-            self._store.set(str(self._rank), self._own_status())
+            store: Any = self._store
+            if is_busy and hasattr(store, "clone"):  # a thread waits in it for a new connection
+                self._store = store.clone()
+                self._report()
             self._absent = self._wait_for_others()
 
     def _wait_for_others(self) -> list[int]:
@@ -131,6 +131,8 @@ class LivenessCheck:
             time.sleep(0.02)
             for rank in [rank for rank in absent if self._store.check([str(rank)])]:
                 absent.remove(rank)
+                if rank == self._keeper:  # if it now exits with the store, it is not the cause
+                    self._absent = absent
                 text = self._store.get(str(rank)).decode(errors="replace")
                 if text != _FAILED and not text.startswith(_AT_ONCE):
                     self.reason = text

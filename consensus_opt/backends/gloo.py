@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import threading
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from itertools import count
 from typing import Any
 
@@ -12,10 +12,11 @@ import torch
 from torch import Tensor
 from torch.distributed import distributed_c10d
 
-from consensus_opt.backends import process_groups
+from consensus_opt.backends import process_groups, threads
 from consensus_opt.backends.base import BackendTransport, HostStaging
+from consensus_opt.backends.connecting import connect_beside
 from consensus_opt.backends.stores import CONNECT_SECONDS
-from consensus_opt.backends.torch_distributed import TorchTransport, Works
+from consensus_opt.backends.torch_distributed import Started, TorchTransport, Works
 from consensus_opt.transports import Pending
 from consensus_opt.transports.pipeline import wait_until_awaited
 from consensus_opt.transports.transport import Then
@@ -67,9 +68,8 @@ class GlooTransport(TorchTransport):
 
     def duplicate(self) -> GlooTransport:
         store = distributed_c10d.PrefixStore(f"duplicate {next(self._duplicates)}", self._place[0])
-        twin = GlooTransport(
-            store, self.rank, self.job_ranks, self.timeout, self._host, self.bucket_bytes
-        )
+        settings = self.rank, self.job_ranks, self.timeout, self._host, self.bucket_bytes
+        twin = connect_beside([self], partial(GlooTransport, store, *settings))
         twin.peer_error = self.peer_error
         return twin
 
@@ -89,7 +89,8 @@ class GlooTransport(TorchTransport):
         options.timeout = _NO_TIMEOUT
         copies = values.expand_as(out).contiguous()
         with self.naming():
-            return Works(self, [(self._group.alltoall_base(out, copies, [], [], options), None)])
+            work = self._group.alltoall_base(out, copies, [], [], options)
+        return Works(self, [Started(work, self._ledger.collective("gather"))])
 
     def _call(self, number: int) -> None:
         with suppress(RuntimeError):  # the gather reports a dead rank
@@ -103,10 +104,7 @@ class GlooTransport(TorchTransport):
             with suppress(RuntimeError):  # the call in which this rank waits reports a dead rank
                 numbers.extend(self._calls.multi_get([str(rank) for rank in range(self.size)]))
 
-        # In another thread, because a store's client blocks forever if the server is stopped.
-        thread = threading.Thread(target=read, daemon=True)
-        thread.start()
-        thread.join(CONNECT_SECONDS)
+        threads.call_within(CONNECT_SECONDS, read)
         return any(int(number) > self._gathers for number in numbers)
 
     def all_gather(self, flat: Tensor) -> None:
@@ -117,10 +115,9 @@ class GlooTransport(TorchTransport):
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
         self.wait_for_round()
         host = HostStaging([flat], [flat], self._needs_host)
+        data = host[flat].view(torch.uint8)
         with self.naming():
-            works = Works(
-                self, [(self._group.broadcast(host[flat].view(torch.uint8), source), None)]
-            )
+            works = Works(self, [Started(self._group.broadcast(data, source))])
         works.wait()
         host.copy_back()
 
@@ -145,7 +142,7 @@ class _Gather:
         self._works.wait()
 
     def _ends_soon(self) -> bool:
-        for work, _ in list(self._works.works):
+        for work, *_ in list(self._works.works):
             with suppress(RuntimeError):  # this wait's own timeout leaves the operation running
                 work.wait(_SLOW)
             return bool(work.is_completed())

@@ -13,6 +13,7 @@ import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from itertools import count
 from typing import Any
 
 import torch
@@ -32,6 +33,8 @@ Place = tuple[Any, int, int]
 _DETACHED: dict[Any, Any] = {}
 """The open groups that torch does not know, each with its NCCL backend or None. They are held here,
 because a forked process that frees one would wait for threads that it does not have."""
+_ALONE = count()
+"""Numbers the groups of a single rank."""
 _ABORTS_GLOO = hasattr(dist.ProcessGroup, "abort")
 """False in torch 2.6, where freeing a gloo group takes care: see :func:`_free_gloo`."""
 
@@ -80,8 +83,9 @@ def make(
     timeout = job_timeout(like) if timeout is None else timeout
     digest = hashlib.sha1("_".join(map(str, ranks)).encode(), usedforsecurity=False).hexdigest()
     # With a device, torch would split the default communicator, in which all ranks take part.
-    with fresh_store() as store, patched(dist.group.WORLD, bound_device_id=None):
-        number = store.add(f"{digest}/groups/{dist.get_rank()}", 1)
+    with fresh_store(len(ranks) == 1) as store, patched(dist.group.WORLD, bound_device_id=None):
+        key = f"{digest}/groups/{dist.get_rank()}"
+        number = next(_ALONE) if len(ranks) == 1 else store.add(key, 1)
         name = f"{digest}/{number}"
         own = distributed_c10d.PrefixStore(name, store)
         _barrier(own, ranks, timeout)
@@ -240,11 +244,13 @@ def _barrier(store: Any, ranks: Sequence[int], timeout: float) -> None:
 
 
 @contextmanager
-def fresh_store() -> Iterator[Any]:
+def fresh_store(is_alone: bool = False) -> Iterator[Any]:
     """Let new groups rendezvous under a store prefix that is unique to this restart.
 
     torchrun keeps the store when it restarts ranks (``--max-restarts``). It still holds addresses
     and failure reports of the dead processes, under group names that will be used again.
+
+    A rank that ``is_alone`` in its group gets a store in memory, and depends on no other node.
     """
     groups = _TORCH._world.pg_map
     default = dist.group.WORLD
@@ -252,6 +258,8 @@ def fresh_store() -> Iterator[Any]:
     backend, store = groups[default]
     attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
     fresh = distributed_c10d.PrefixStore(f"consensus_opt/attempt {attempt}", store)
+    if is_alone:
+        fresh = distributed_c10d.PrefixStore("alone", _DIST.HashStore())
     groups[default] = backend, fresh
     try:
         yield fresh

@@ -13,7 +13,8 @@ import weakref
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, NoReturn
+from functools import partial
+from typing import Any, NamedTuple, NoReturn
 from weakref import WeakSet
 
 import torch
@@ -23,7 +24,9 @@ from torch.distributed import distributed_c10d
 
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.base import BackendTransport, HostStaging
+from consensus_opt.backends.connecting import connect_beside
 from consensus_opt.backends.failure_detection import LivenessCheck, failure
+from consensus_opt.backends.ledger import Ledger, Operation, awaiting
 from consensus_opt.errors import PeerError, RankMismatchError
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports import Pending
@@ -82,7 +85,8 @@ class TorchTransport(BackendTransport):
             backend = f"cpu:gloo,{backend}"
         private, store = process_groups.make(self.job_ranks, self.timeout, backend, group)
         self.rank, self.size = dist.get_rank(private), len(self.job_ranks)
-        self._adopt(private, store)
+        # torch's rendezvous and torchrun both host the store beside rank 0.
+        self._adopt(private, store, self.job_ranks.index(0) if 0 in self.job_ranks else None)
         if "nccl" in backend:  # closing may block on other ranks, which free theirs at other times
             self._finalizer.detach()
         self.backend = str(dist.get_backend(group))
@@ -91,24 +95,26 @@ class TorchTransport(BackendTransport):
         self.announces_receives = not self.waits_on_device
         self._connected: set[torch.device] = set()
 
-    def _adopt(self, group: Any, store: Any, keeper: int | None = None) -> None:
+    def _adopt(self, group: Any, store: Any, keeper: int | None) -> None:
         """Send over this group, and close it in the end; rank ``keeper`` hosts the store."""
         self._group = group
         self._pid = os.getpid()
         self._finalizer = weakref.finalize(self, process_groups.release, group, self._pid)
         self._finalizer.atexit = False
         self.started: WeakSet[Works] = WeakSet()
+        self._ledger = Ledger(self.job_ranks)
         _LIVE.add(self)
         statuses = distributed_c10d.PrefixStore("liveness", store)
         self._liveness = LivenessCheck(statuses, self.rank, self.size, self.timeout, keeper)
 
     def duplicate(self) -> TorchTransport:
-        return TorchTransport(self.group, self.timeout, self.bucket_bytes)
+        connect = partial(TorchTransport, self.group, self.timeout, self.bucket_bytes)
+        return connect_beside([self], connect)
 
     def start_sum(self, flat: Tensor) -> Pending:
         with self.naming():
             work = dist.all_reduce(flat, group=self._group, async_op=True)
-        return Works(self, [(work, None)])
+        return Works(self, [Started(work, self._ledger.collective(f"sum on {flat.device.type}"))])
 
     def start_exchange(self, flat: Tensor, mixing: MixingMatrix, out: Tensor) -> Pending:
         """Initialise NCCL's communicator first: ranks without neighbours would never join it."""
@@ -128,13 +134,16 @@ class TorchTransport(BackendTransport):
             return self._post_on_device(sends, receives)
         host = HostStaging.of_messages(sends, receives, self._needs_host)
         started = Works(self, [])
+        works = started.works
         # No local variable may refer to a Work: in a traceback, it would defeat abandon().
         for peer, target in receives:
+            message = self._ledger.message(peer, self.rank)
             with self.naming(peer):
-                started.works.append((self._group.recv([host[target]], peer, 0), peer))
+                works.append(Started(self._group.recv([host[target]], peer, 0), message, peer))
         for peer, data in sends:
+            message = self._ledger.message(self.rank, peer)
             with self.naming(peer):
-                started.works.append((self._group.send([host[data]], peer, 0), peer))
+                works.append(Started(self._group.send([host[data]], peer, 0), message, peer))
         return Then(started, host.copy_back)
 
     def _post_on_device(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
@@ -145,7 +154,7 @@ class TorchTransport(BackendTransport):
                 for peer, tensor in messages
             ]
             works = dist.batch_isend_irecv(batch)
-            return Works(self, [(work, None) for work in works])
+            return Works(self, [Started(work) for work in works])
 
     def start_all_to_all(self, sends: Sequence[Tensor], receives: Sequence[Tensor]) -> Pending:
         """Start an all-to-all, which is a single collective call with NCCL.
@@ -161,7 +170,7 @@ class TorchTransport(BackendTransport):
         outputs[self.rank] = nothing
         with self.naming():
             work = dist.all_to_all(outputs, inputs, group=self._group, async_op=True)
-        return Works(self, [(work, None)])
+        return Works(self, [Started(work)])
 
     def _needs_host(self, tensor: Tensor) -> bool:
         """Only the training thread calls NCCL; the messages of another thread go over gloo."""
@@ -186,7 +195,7 @@ class TorchTransport(BackendTransport):
         copies = values.expand_as(out).contiguous()
         with self.naming():
             work = dist.all_to_all_single(out, copies, group=self._group, async_op=True)
-        return Works(self, [(work, None)])
+        return Works(self, [Started(work, self._ledger.collective("gather"))])
 
     @contextmanager
     def naming(self, peer: int | None = None) -> Iterator[None]:
@@ -244,10 +253,18 @@ class HostTransport(TorchTransport):
     _only_gloo = True
 
 
-class Works:
-    """Asynchronous ``Work`` handles, each with the peer that it waits for."""
+class Started(NamedTuple):
+    """A ``Work`` handle, its entry in the ledger, and the one peer that it waits for."""
 
-    def __init__(self, transport: TorchTransport, works: Sequence[tuple[Any, int | None]]) -> None:
+    work: Any
+    operation: Operation | None = None
+    peer: int | None = None
+
+
+class Works:
+    """Asynchronous operations, which are awaited in their order."""
+
+    def __init__(self, transport: TorchTransport, works: Sequence[Started]) -> None:
         self._transport, self.works = transport, deque(works)
         transport.started.add(self)
 
@@ -255,13 +272,14 @@ class Works:
         with self._transport.naming():
             pass  # raises if the group has been closed
         while self.works:
-            with self._transport.naming(self.works[0][1]), self._transport.waiting():
-                self.works[0][0].wait()  # a local reference would defeat abandon()
+            operation, peer = self.works[0].operation, self.works[0].peer
+            with self._transport.naming(peer), self._transport.waiting(), awaiting(operation):
+                self.works[0].work.wait()  # a local reference would defeat abandon()
             self.works.popleft()
 
     def is_complete(self) -> bool:
         """Tell whether :meth:`wait` would return or raise at once."""
-        return all(work.is_completed() for work, _ in self.works)
+        return all(each.work.is_completed() for each in self.works)
 
 
 def _check(group: dist.ProcessGroup | None) -> None:

@@ -10,12 +10,13 @@ import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor
 
 from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.connecting import connect_beside
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.transports.tensors import start_copy_to_host
 from consensus_opt.transports.transport import Pending
@@ -25,6 +26,15 @@ Connect: TypeAlias = Callable[[], BackendTransport]
 Message: TypeAlias = Callable[[], Tensor]
 """Waits for a message, and returns its result on the CPU."""
 _Started: TypeAlias = tuple[Pending, Tensor]
+
+
+def connect_watched(workers: Any, connect: Connect) -> BackendTransport:
+    """Call ``connect`` so that the workers' own transports notice a rank that fails meanwhile."""
+    levels = [each for each in (workers.shards, *workers.transport.levels()) if each.size > 1]
+    if not levels or not all(isinstance(each, TorchTransport) for each in levels):
+        return connect()  # it goes through Horovod, which notices that itself
+    with workers.guard.hold():
+        return connect_beside(levels, connect)
 
 
 class Channel:

@@ -106,6 +106,13 @@ class CommonModel:
         if holder is not None:
             self._hooks.enter_context(holder.register_state_dict_pre_hook(_Holder(self)))
 
+    def outlive_optimizer(self) -> None:
+        """Keep the last common values, but not the connections over which they came."""
+        self.statistics.close()
+        if self._source is not None:
+            rows = self._source.rows()
+            self._source = self._source._replace(rows=lambda: rows)
+
     def retire(self) -> None:
         """Free the common model, because the weights no longer follow from it."""
         self.hide()

@@ -18,7 +18,6 @@ from consensus_opt._prefix.guarantees.calls import OutermostCalls, is_traced
 from consensus_opt._prefix.guarantees.collectives import ScriptCollectives, report_transfers
 from consensus_opt._prefix.guarantees.common_model import CommonModel
 from consensus_opt._prefix.guarantees.passes import Passes, Purpose
-from consensus_opt._prefix.guarantees.watchdog import Watchdog
 from consensus_opt._prefix.notices import say_on_rank_0
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import wrap
@@ -37,8 +36,6 @@ _LIKE_TEACHER = (
 class Listener(Protocol):
     """What the hooks need of a ``Supervisor``."""
 
-    @property
-    def is_waiting(self) -> bool: ...
     @property
     def is_active(self) -> bool: ...
     def before_backward(self) -> None: ...
@@ -65,7 +62,6 @@ class ScriptHooks:
         self.has_shown_nan = False
         self.passes = Passes()
         self.collectives = ScriptCollectives()
-        self.watchdog = Watchdog(self.collectives, self._is_waiting)
         self._calls = OutermostCalls(self._begin_pass, self._end_pass)
         self._purpose = Purpose.OTHER
         self._is_in_backward = False
@@ -83,9 +79,6 @@ class ScriptHooks:
         wrap(nn.Module, "_apply", self._move)
         self._calls.install()
         warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global")
-
-    def _is_waiting(self) -> bool:
-        return any(each.is_waiting for each in list(self.listeners))
 
     def note_step(self, optimizer: int, is_first: bool) -> None:
         """Take note of a step, and of the thread that trains."""

@@ -61,7 +61,6 @@ class Statistics:
     def __init__(self, slots: list[_Slot], connect: Connect, are_shared: bool) -> None:
         self._slots = slots
         self._sizes = [each.size for each in slots]
-        self._connect = connect
         self._channel = Channel(connect) if slots and are_shared else None
         self._message: Message | None = None
         self._common: Tensor | None = None
@@ -127,12 +126,17 @@ class Statistics:
             self._common = change if self._common is None else self._common + change
             self._common_at = self._sent_at
 
-    def restart(self) -> None:
-        """Begin anew, because the ranks have sent different numbers of messages; collective."""
+    def close(self) -> None:
+        """Give up the mean in flight, and keep the last one."""
+        self._message = None
         if self._channel is not None:
             self._channel.close()
-            self._channel = Channel(self._connect)
-        self._message = None
+
+    def restart(self, connect: Connect) -> None:
+        """Begin anew, because the ranks have sent different numbers of messages; collective."""
+        self.close()
+        if self._channel is not None:
+            self._channel = Channel(connect)
         self._common = None
 
     def age(self, step: int) -> int:

@@ -7,9 +7,10 @@ buffers, and falling back on identical workers.
 
 from __future__ import annotations
 
+import weakref
 from collections import deque
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection
+from functools import partial
 from itertools import count
 from typing import Any, NamedTuple, Protocol
 
@@ -19,16 +20,17 @@ from torch import Tensor
 from consensus_opt._prefix.guarantees import obstacles
 from consensus_opt._prefix.guarantees.bad_steps import BadSteps
 from consensus_opt._prefix.guarantees.buffers import BroadcastBuffers
-from consensus_opt._prefix.guarantees.channel import Channel, Connect, Message
+from consensus_opt._prefix.guarantees.channel import Channel, Connect, Message, connect_watched
 from consensus_opt._prefix.guarantees.common_model import CommonModel
 from consensus_opt._prefix.guarantees.script import ScriptHooks
 from consensus_opt._prefix.guarantees.setup import start_common_model
+from consensus_opt._prefix.guarantees.watchdog import Watchdog
 from consensus_opt._prefix.guarantees.weights import Weights
 from consensus_opt._prefix.notices import say_on_rank_0
 from consensus_opt._prefix.options import Options
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.connection import Connection
-from consensus_opt.patching import patched
+from consensus_opt.patching import WeakHook, patched
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.pipeline import Pipeline, transfers
@@ -89,7 +91,7 @@ class Supervisor:
         self._job = job
         self._script = job.script
         self._workers = workers = optimizer.workers
-        self._connect = connect
+        self._connect = connect = partial(connect_watched, workers, connect)
         self._channel = Channel(connect)
         self._reports: deque[tuple[int, Message]] = deque()  # each with the step of its start
         period = getattr(optimizer.method.timing, "period", 1)
@@ -98,7 +100,6 @@ class Supervisor:
         self._first_step = 1  # of the present method
         self._reported_at = 0
         self._refreshed_at = 0
-        self._is_reading = False
         self._is_stepping = False
         self._is_superseded = False
         self._is_paused = False
@@ -116,11 +117,12 @@ class Supervisor:
         self.common_model: CommonModel = start_common_model(
             optimizer, weights, self._channel.transport, connect, job.options.has_common_model
         )
+        weakref.finalize(self, WeakHook(self.common_model.outlive_optimizer)).atexit = False
         workers.monitor.checks_unaveraged = False
         self._script.listeners[self] = None
         self._script.common_models[self.common_model] = None
-        device = workers.parameters().device
-        self._script.watchdog.watch(self._channel.transport.store, *self._channel.place, device)
+        store = self._channel.transport.store
+        self._watchdog = Watchdog(job.script.collectives, store, *self._channel.place)
         self._add_hooks(optimizer)
 
     def _add_hooks(self, optimizer: Any) -> None:
@@ -138,11 +140,6 @@ class Supervisor:
     @property
     def _is_first_step(self) -> bool:
         return self._steps == self._first_step
-
-    @property
-    def is_waiting(self) -> bool:
-        """Whether this rank is in a call that waits for the other workers."""
-        return self._is_reading or self._workers.guard.held_since is not None
 
     # ------------------------------------------------------------------ a backward pass
 
@@ -166,7 +163,6 @@ class Supervisor:
         self._is_stepping = self._workers.engine.begin_step()
         if not self._is_stepping:
             return
-        self._script.watchdog.steps += 1
         self._script.hide()
         if self._master_copies is not None:
             with patched(optimizer, _is_stepping=False):  # no other hook has run yet
@@ -315,20 +311,13 @@ class Supervisor:
         return any(reports.has_bad_gradient)
 
     def _wait_for(self, message: Message) -> Report:
-        with self._reading():
-            return Report(*message().T.tolist())
-
-    @contextmanager
-    def _reading(self) -> Iterator[None]:
-        with patched(self, _is_reading=True):
-            yield
+        return Report(*message().T.tolist())
 
     def _follow_buffer_rule(self) -> None:
         rule = self._workers.route.broadcasts_buffers()
         self.optimizer.mean_model.other_buffers = "local" if rule is False else "rank 0"
         if rule and (self._buffers.may_differ or self._is_first_step):
-            with self._reading():
-                self._buffers.broadcast(self._channel.transport)
+            self._buffers.broadcast(self._channel.transport)
 
     # ------------------------------------------------------------------ the common model
 
@@ -340,10 +329,9 @@ class Supervisor:
         if is_due:
             self._refreshed_at = self._steps
         if is_due and not self._is_paused:
-            with self._reading():
-                statistics.send(self._steps)
-                if self._is_first_step:
-                    statistics.receive()
+            statistics.send(self._steps)
+            if self._is_first_step:
+                statistics.receive()
         self.common_model.after_step(self._workers, self._steps, is_due)
 
     def after_loading_workers(self) -> None:
@@ -384,7 +372,6 @@ class Supervisor:
         is_wanted = self.is_active and workers.method.exact_mean and not self._is_paused
         if not (is_wanted and common_model.lacks_mean):
             return
-        self._script.watchdog.steps += 1
         common_model.hide()
         workers.handshake(Call.AVERAGED)
         with workers.guard.hold():
@@ -447,7 +434,7 @@ class Supervisor:
             self._channel.close()
             self._channel = Channel(self._connect)
             self._reports.clear()
-            self.common_model.statistics.restart()
+            self.common_model.statistics.restart(self._connect)
             self._steps = max(steps)
             self._reported_at = 0
             self._refreshed_at = 0

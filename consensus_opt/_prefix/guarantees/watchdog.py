@@ -1,10 +1,8 @@
-"""Ends a job whose ranks wait for each other: one in our step, another in the script's own call.
+"""Ends a job whose ranks provably wait for each other, and reports one that only stands still.
 
-A thread looks at the training thread every few seconds. A rank that stays in one of these two
-places says so in the job's store, and reads what the others have said. Two ranks are in a deadlock
-if the first has begun more steps than the second, and the second more calls on a group of both.
-So is a job whose ranks all wait in the script's next call, if that is a barrier on one rank and an
-all-reduce on another. A rank that evaluates, saves or sleeps says nothing, however long that takes.
+A thread looks at the training thread every few seconds. A rank that makes no progress says in the
+job's store where it is, what it waits for and what it has begun, and reads what the others have
+said. ``deadlocks.py`` draws the conclusion.
 """
 
 from __future__ import annotations
@@ -12,191 +10,170 @@ from __future__ import annotations
 import json
 import linecache
 import os
+import re
 import sys
 import sysconfig
 import threading
-import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from types import FrameType
+from typing import Any
 
 import torch
 
 from consensus_opt._log import write
 from consensus_opt._prefix.guarantees.collectives import ScriptCollectives
+from consensus_opt._prefix.guarantees.deadlocks import Standstill, find_deadlock
+from consensus_opt._prefix.notices import say_on_rank_0
+from consensus_opt.backends import threads
+from consensus_opt.backends.ledger import AWAITED, LEDGERS, Operation
 from consensus_opt.errors import RankMismatchError
+from consensus_opt.transports import pipeline
 
 POLL_SECONDS = 2.0
-_STUCK_POLLS = 3
-"""After so many looks at the same place, a rank tells the others."""
-_CONFIRMING_POLLS = 6
-"""A deadlock has to be found so many times in a row: the store may hold an earlier state."""
+_STILL_POLLS = 6
+"""After so many looks without progress, a rank tells the others."""
+_REPORT_POLLS = 20
+"""After so many, rank 0 reports a job that stands still."""
 _TORCH = str(Path(torch.__file__).parent)
-_DISTRIBUTED = os.path.join(_TORCH, "distributed")
-_COLLECTIVES = os.path.join(_DISTRIBUTED, "distributed_c10d.py")
-_PAIRED = ("send", "recv")
 _PACKAGE = str(Path(__file__).parents[2])
-_LIBRARIES = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
+_LIBRARIES = re.compile(f"^{re.escape(sysconfig.get_path('stdlib'))}|/(site|dist)-packages/")
 _ADVICE = (
-    "The script has decided differently on these ranks, by something that differs under local "
-    "steps, such as the norm of its gradients or its moving average of the weights. Identical "
-    "workers decide alike: write consensus-opt run --method quantized_gradients"
+    "Under local steps a script may decide differently on its ranks, by something such as the norm "
+    "of its gradients or its moving average of the weights. Identical workers decide alike: write "
+    "consensus-opt run --method quantized_gradients"
 )
 
 
-class Wait(NamedTuple):
-    """What a rank that is stuck tells the others.
-
-    Attributes:
-        is_ours: Whether it waits in a call of this package, and not in one of the script.
-        steps: The calls of this package that it has begun.
-        calls: The script's calls that it has begun, by group.
-        place: The line of the script.
-        collective: The name of torch's collective call in which it waits, if there is one.
-    """
-
-    is_ours: bool
-    steps: int
-    calls: dict[str, int]
-    place: str
-    collective: str = ""
-
-
 class Watchdog:
-    """The one watchdog of a process.
+    """Watches the thread that creates it, for as long as it lives.
 
-    Attributes:
-        steps: The steps and other collective calls of this package that this rank has begun.
+    Args:
+        collectives: The script's own calls.
+        store: In it the ranks meet. Without one, nothing is watched.
+        rank: This rank of the job.
+        size: The number of ranks.
     """
 
-    def __init__(self, collectives: ScriptCollectives, is_waiting: Callable[[], bool]) -> None:
-        self.steps = 0
+    def __init__(self, collectives: ScriptCollectives, store: Any, rank: int, size: int) -> None:
         self._collectives = collectives
-        self._is_waiting = is_waiting
-        self._store: Any = None
-        self._has_started = False
-        self._last_look: object = None
-
-    def watch(self, store: Any, rank: int, size: int, device: torch.device) -> None:
-        """Watch the calling thread, and meet the other ranks in this store from now on."""
-        if store is None:
-            return
+        self._store = store
         self._rank = rank
         self._keys = [f"waits/{each}" for each in range(size)]
-        self._device = device
         self._training_thread = threading.get_ident()
-        store.set(self._keys[rank], "")
-        self._store = store
-        if not self._has_started:
-            self._has_started = True
-            threading.Thread(target=self._run, name="consensus_opt watchdog", daemon=True).start()
+        self._progress: object = None
+        self._still_polls = 0
+        self._said: str | None = None
+        threads.repeat(Watchdog._poll, self, POLL_SECONDS, "consensus-opt watchdog")
 
-    def _run(self) -> None:
-        last: Wait | None = None
-        polls = 0
-        findings = 0
-        while True:
-            time.sleep(POLL_SECONDS)
-            with suppress(RuntimeError):  # the store has ended with its rank, or a group has closed
-                wait = self._look()
-                if wait != last and polls >= _STUCK_POLLS:
-                    self._store.set(self._keys[self._rank], "")
-                polls = polls + 1 if wait is not None and wait == last else 0
-                last = wait
-                text = self._find_deadlock(wait) if wait and polls >= _STUCK_POLLS else ""
-                findings = findings + 1 if text else 0
-                if findings == _CONFIRMING_POLLS:
-                    _end_process(text)
-
-    def _look(self) -> Wait | None:
-        """Return where the training thread waits, or None if it does something else."""
-        frame = sys._current_frames().get(self._training_thread)
-        if frame is None:
-            return None
-        stack = [(each.f_code.co_filename, line) for each, line in traceback.walk_stack(frame)]
-        is_ours = self._is_waiting()
-        if not (is_ours or self._is_in_scripts_call(stack)):
-            return None
-        calls = {name: each.begun for name, each in self._collectives.counts().items()}
-        name = frame.f_code.co_name if frame.f_code.co_filename == _COLLECTIVES else ""
-        return Wait(is_ours, self.steps, calls, _place(stack), "" if name in _PAIRED else name)
-
-    def _is_in_scripts_call(self, stack: list[tuple[str, int]]) -> bool:
-        """A call of NCCL returns at once, and the script then waits anywhere for its GPU."""
-        file, line = stack[0]
-        if self._collectives.is_in_horovod or file.startswith(_DISTRIBUTED):
-            return True
-        if ".wait(" in linecache.getline(file, line) and "threading" not in file:
-            return True
-        # A query would spoil the capture of a CUDA graph, which never stays at one line for long.
-        is_same_place = (self.steps, stack) == self._last_look
-        self._last_look = self.steps, stack
-        is_on_gpu = is_same_place and self._device.type == "cuda"
-        return is_on_gpu and not torch.cuda.default_stream(self._device).query()
-
-    def _find_deadlock(self, own: Wait) -> str:
-        self._store.set(self._keys[self._rank], json.dumps(own))
-        if not self._store.check(self._keys):
-            return ""
-        texts = self._store.multi_get(self._keys)
-        return find_deadlock(self._rank, [Wait(*json.loads(t)) if t else None for t in texts])
-
-
-def find_deadlock(rank: int, waits: list[Wait | None]) -> str:
-    """Describe a deadlock of this rank, given where each rank waits; empty if there is none."""
-    own = waits[rank]
-    for other, wait in enumerate(waits):
-        if own is None or wait is None:
-            continue
-        if _wait_for_each_other(own, wait):
-            return _describe_step(rank, own, other, wait)
-        if _wait_for_each_other(wait, own):
-            return _describe_step(other, wait, rank, own)
-        if all(waits) and _are_mismatched(own, wait):
-            return (
-                f"rank {rank} waits in {own.collective}, at {own.place}, and rank {other} waits in "
-                f"{wait.collective}, at {wait.place}. {_ADVICE}"
+    def _poll(self) -> None:
+        if self._store is None:
+            return
+        own = self._look()
+        try:
+            standstills = self._exchange(own)
+        except RuntimeError:  # the store has ended with its rank
+            self._store = None
+            return
+        stuck = find_deadlock(standstills)
+        if self._rank in stuck:
+            _end_process(f"{_describe(stuck)}. {_ADVICE}")
+        are_apart = len({each.place for each in standstills.values()}) > 1
+        if are_apart and len(standstills) == len(self._keys) and self._still_polls >= _REPORT_POLLS:
+            say_on_rank_0(
+                f"All ranks stand still: {_describe(standstills)}. The job goes on, because a rank "
+                f"or a link may only be slow. If it hangs, these lines wait for each other. "
+                f"{_ADVICE}."
             )
-    return ""
+
+    def _look(self) -> Standstill | None:
+        """Describe this rank, if it has made no progress for a while."""
+        progress = self._read_progress()
+        self._still_polls = self._still_polls + 1 if progress == self._progress else 0
+        self._progress = progress
+        if self._still_polls < _STILL_POLLS:
+            return None
+        awaited = self._awaited()
+        begun = {**self._collectives.begun(), **_begun_by_transports()} if awaited else {}
+        place, *_ = progress
+        return Standstill(place, awaited, begun) if progress == self._read_progress() else None
+
+    def _read_progress(self) -> tuple[str, object, object]:
+        place = _place(sys._current_frames().get(self._training_thread))
+        return place, self._collectives.counts(), _begun_by_transports()
+
+    def _awaited(self) -> list[Operation]:
+        """Return what the training thread and the rounds wait for; nothing if one may be busy."""
+        frames = sys._current_frames()
+        training = frames.pop(self._training_thread, None)
+        rounds = [thread for thread, frame in frames.items() if _is_in_round(frame)]
+        found = [AWAITED.get(thread) for thread in rounds]
+        if self._training_thread in AWAITED or not _waits_for_round(training):
+            own = AWAITED.get(self._training_thread) or self._collectives.awaited(training)
+            found.insert(0, own)
+        known = [each for each in found if each is not None]
+        return known if known == found else []
+
+    def _exchange(self, own: Standstill | None) -> dict[int, Standstill]:
+        """Keep this rank's entry in the store current. In a standstill, return those of all."""
+        text = "" if own is None else json.dumps(own)
+        if text != self._said:
+            self._store.set(self._keys[self._rank], text)
+            self._said = text
+        if own is None or not self._store.check(self._keys):
+            return {}
+        texts = self._store.multi_get(self._keys)
+        return {rank: _parse(text) for rank, text in enumerate(texts) if text}
 
 
-def _wait_for_each_other(ours: Wait, scripts: Wait) -> bool:
-    """Tell whether each of two ranks waits in a call that the other has not entered."""
-    if not ours.is_ours or scripts.is_ours or ours.steps <= scripts.steps:
-        return False
-    return any(
-        count > ours.calls.get(group, _unknown(group)) for group, count in scripts.calls.items()
-    )
+def _parse(text: bytes) -> Standstill:
+    place, awaited, begun = json.loads(text)
+    return Standstill(place, [Operation(*each) for each in awaited], begun)
 
 
-def _are_mismatched(first: Wait, second: Wait) -> bool:
-    """Tell whether the same call of the script is another collective on each of two ranks."""
-    if first.is_ours or second.is_ours or first.calls != second.calls:
-        return False
-    return bool(first.collective and second.collective) and first.collective != second.collective
+def _begun_by_transports() -> dict[str, dict[str, int]]:
+    ledgers = (each() for each in LEDGERS.valuerefs())  # a copy, since training may add one
+    return {each.group: dict(each.begun) for each in ledgers if each is not None}
 
 
-def _unknown(group: str) -> float:
-    """Return the calls on a group that a rank does not list: Horovod's appear with their first."""
-    return 0 if group.startswith("Horovod") else float("inf")
+def _stack(frame: FrameType | None) -> list[FrameType]:
+    """Return a frame and its callers."""
+    return [] if frame is None else [each for each, _ in traceback.walk_stack(frame)]
 
 
-def _place(stack: list[tuple[str, int]]) -> str:
+def _is_in_round(frame: FrameType) -> bool:
+    return any(each.f_code.co_filename == pipeline.__file__ for each in _stack(frame))
+
+
+def _waits_for_round(frame: FrameType | None) -> bool:
+    return any(each.f_code is pipeline.Pipeline.settle.__code__ for each in _stack(frame))
+
+
+def _place(frame: FrameType | None) -> str:
     """Name the innermost line of the script, or else of the trainer that it uses."""
+    # The jump at the end of a loop has no line.
+    stack = [(each.f_code.co_filename, each.f_lineno or 0) for each in _stack(frame)]
     outside = [each for each in stack if not each[0].startswith((_PACKAGE, _TORCH, "<"))]
-    of_script = [each for each in outside if not each[0].startswith(_LIBRARIES)]
-    file, line = (of_script or outside or stack)[0]
-    return f"{file}:{line} ({linecache.getline(file, line).strip()})"
+    of_script = [each for each in outside if not _LIBRARIES.search(each[0])]
+    for file, line in of_script or outside or stack:
+        return f"{file}:{line} ({linecache.getline(file, line).strip()})"
+    return "the end of its training"
 
 
-def _describe_step(first: int, ours: Wait, second: int, scripts: Wait) -> str:
-    return (
-        f"rank {first} waits for the other workers in the optimizer's step, at {ours.place}, and "
-        f"rank {second} waits in a collective call that rank {first} has not entered, at "
-        f"{scripts.place}. {_ADVICE}"
-    )
+def _describe(standstills: Mapping[int, Standstill]) -> str:
+    """Name one rank for each place."""
+    first_ranks: dict[str, int] = {}
+    for rank, each in standstills.items():
+        if not each.awaited:
+            activity = "is"
+        elif each.awaited[0].name:
+            activity = f"waits in {each.awaited[0].name},"
+        else:
+            activity = "waits for the other workers in the optimizer's step,"
+        first_ranks.setdefault(f"{activity} at {each.place}", rank)
+    return ", and ".join(f"rank {rank} {text}" for text, rank in first_ranks.items())
 
 
 def _end_process(text: str) -> None:

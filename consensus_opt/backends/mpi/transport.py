@@ -268,8 +268,9 @@ class _Messages:
 class _LivenessCheck(LivenessCheck):
     """A liveness check in the calling thread, because MPI may not allow calls from another."""
 
-    def _run(self, call: Callable[[], None], seconds: float) -> None:
+    def _run(self, call: Callable[[], None], seconds: float) -> bool:
         call()
+        return True
 
 
 class _StatusMessages:

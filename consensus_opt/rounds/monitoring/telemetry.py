@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import json
 import math
-import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
+
+from consensus_opt._log import warn
 
 
 @dataclass(frozen=True)
@@ -148,11 +149,11 @@ def tell(sink: Sink, record: RoundRecord) -> None:
     try:
         sink(record)
     except Exception as error:  # the other ranks wait for this one
-        warnings.warn(
+        warn(
             f"telemetry {sink!r} raised {type(error).__name__}: {error}; training goes on, and the "
             "record of a round is missing there",
-            RuntimeWarning,
             stacklevel=3,
+            category=RuntimeWarning,
         )
 
 

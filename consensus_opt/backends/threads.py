@@ -1,0 +1,58 @@
+"""The threads that work beside training. None fails silently, or outlives what it serves."""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Callable
+from typing import TypeVar
+
+from consensus_opt._log import LOG
+
+Owner = TypeVar("Owner")
+_JOIN_SECONDS = 2.0
+
+
+def call_within(seconds: float, call: Callable[[], None]) -> bool:
+    """Wait so long for a call in another thread, and tell whether it has ended.
+
+    That is for the calls of a store, whose client blocks for ever if the server is stopped.
+    """
+    thread = threading.Thread(target=call, name="consensus-opt store call", daemon=True)
+    thread.start()
+    thread.join(seconds)
+    return not thread.is_alive()
+
+
+def repeat(action: Callable[[Owner], None], owner: Owner, seconds: float, name: str) -> None:
+    """Call ``action(owner)`` at this interval, until the owner is freed or the process exits.
+
+    The first exception is logged, and none ends the thread.
+    """
+    reference = weakref.ref(owner)
+    running = threading.Lock()  # unlike an event, a finalizer may use it in any thread
+    running.acquire()
+
+    def run() -> None:
+        has_failed = False
+        while not running.acquire(timeout=seconds) and (living := reference()) is not None:
+            try:
+                action(living)
+            except Exception as error:
+                if not has_failed:
+                    LOG.warning(
+                        "consensus_opt: the thread '%s' goes on after %s", name, repr(error)
+                    )
+                has_failed = True
+            del living
+
+    thread = threading.Thread(target=run, name=name, daemon=True)
+    thread.start()
+    weakref.finalize(owner, _stop, thread, running)
+
+
+def _stop(thread: threading.Thread, running: threading.Lock) -> None:
+    """Wait for the thread: if it returned from torch while Python exits, it would abort."""
+    running.release()
+    if thread is not threading.current_thread():
+        thread.join(_JOIN_SECONDS)
