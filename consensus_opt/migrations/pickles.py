@@ -34,6 +34,14 @@ MOVED = {
 _OLD_MODULES = {f"consensus_opt.{module}": names for module, names in MOVED.items()}
 
 
+def upgrade_optimizer(state: dict[str, Any]) -> dict[str, Any]:
+    """Return the state of a pickled ``ConsensusOptimizer`` with the entries that it has today."""
+    _, shards = state["workers"]
+    timeout, replica_size, broadcast = state["settings"]
+    added = {"agreed": None, "has private": shards == 1, "first method": None}
+    return added | state | {"settings": (timeout, replica_size, int(broadcast or 0))}
+
+
 def _find(module: str, name: str) -> object:
     if name not in _OLD_MODULES[module]:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")

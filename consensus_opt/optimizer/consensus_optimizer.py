@@ -20,6 +20,7 @@ from consensus_opt.elastic import find_rounds
 from consensus_opt.errors import integer, seconds
 from consensus_opt.methods import Method
 from consensus_opt.methods.description.calls import as_call
+from consensus_opt.migrations import pickles
 from consensus_opt.optimizer import state_dicts
 from consensus_opt.optimizer._change import MethodChanges, keeper_for
 from consensus_opt.optimizer.arguments import check_kinds, warn_of_lost_state
@@ -432,17 +433,18 @@ class ConsensusOptimizer(MethodChanges):
         }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
+        state = pickles.upgrade_optimizer(state)
         self._set_up(*state["held"])
         self._timeout, self._replica_size, broadcast = state["settings"]
-        self._keeper.broadcast = Broadcast(broadcast or 0)
+        self._keeper.broadcast = Broadcast(broadcast)
         total_steps, self._shards = state["workers"]
         self._keeper.configure(total_steps=total_steps)
-        if agreed := state.get("agreed"):
+        if agreed := state["agreed"]:
             self._keeper.configure(order=agreed["order"], replicated=agreed["whole"])
-        if not state.get("has private", self._shards == 1):
+        if not state["has private"]:
             self._keeper.context.inventory.share_all()
         self._load_own(state["rounds"])
-        self._first_method = state.get("first method")
+        self._first_method = state["first method"]
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ConsensusOptimizer:
         twin = type(self).__new__(type(self))
