@@ -54,7 +54,6 @@ class Translation(Extension):
     """Wraps the inner optimizer's update."""
 
     def __init__(self) -> None:
-        self._has_logged = False
         self._factors: Factors | None = None  # those of the running step
         self._noted: Factors | None = None
         self._linearity = Linearity()
@@ -82,18 +81,8 @@ class Translation(Extension):
             state = state._replace(normalizes=self._linearity.normalizes())
         if _has_trust_ratio(context):
             state = state._replace(normalizes=False)
-        if not self._measures(context, state):
-            self.log_rule(context, state)
         self.log_changes(context, state)
         return {"normalizes": state.normalizes}
-
-    def log_rule(self, context: Context, state: State) -> None:
-        """Say once how the optimizer is treated."""
-        if context.transport.size > 1 and not self._has_logged:
-            self._has_logged = True
-            if context.is_rank_0:
-                name = type(context.engine.base_optimizer).__name__
-                LOG.debug("consensus_opt: %s %s", name, self.describe(context, state))
 
     def log_changes(self, context: Context, state: State) -> None:
         """Note what this step has rescaled, and name each setting when it first changes."""
@@ -139,15 +128,6 @@ class Translation(Extension):
             peak *= blocking_cap(context.engine.lr(), peak)
         found = _capped(context, state, shortfall, peak, is_compiled)
         return found._replace(max_alpha=alpha_cap(state.clock))
-
-    def describe(self, context: Context, state: State) -> str:
-        """Say what the optimizer does now, in a sentence that follows its name."""
-        how = "as measured" if state.normalizes is not None else "to judge by its settings"
-        if _has_trust_ratio(context):
-            return "is treated as SGD is, and its learning rate is never raised"
-        if parts.normalizes(context, state):
-            return f"normalizes its updates, {how}, and {_describe_changes(context)}"
-        return f"is linear in the gradients, {how}, and keeps its settings"
 
 
 def _has_trust_ratio(context: Context) -> bool:
@@ -252,31 +232,3 @@ def _decouples_decay(optimizer: Any, group: dict[str, Any]) -> bool:
     if type(optimizer) in (Adam, AdamW):  # torch 2.6 and older
         return type(optimizer) is AdamW
     return isinstance(decay, Tensor) or decay >= tuning.DECOUPLED_DECAY
-
-
-def _describe_changes(context: Context) -> str:
-    """Say how the settings are rescaled; with a measured shortfall, how far at most."""
-    optimizer = context.engine.base_optimizer
-    workers = context.transport.size
-    most = math.sqrt(workers)
-    is_measured = context.method.steering is not None
-    down_to, up_to = ("as little as ", "up to ") if is_measured else ("", "")
-    changes = set()
-    for group in optimizer.param_groups:
-        new = _settings(optimizer, group, workers, Factors(1.0, most, tuning.MAX_BETA2))
-        if "betas" in new and (beta2 := float(new["betas"][1])) != group["betas"][1]:
-            changes.add(f"Its beta2 rises from {float(group['betas'][1]):.4g} to {beta2:.4g}. ")
-        if "alpha" in new and (alpha := float(new["alpha"])) != group["alpha"]:
-            changes.add(f"Its alpha rises from {float(group['alpha']):.4g} toward {alpha:.4g}. ")
-        if new.get("weight_decay"):
-            before, now = float(group["weight_decay"]), float(new["weight_decay"])
-            changes.add(f"Its weight decay falls from {before:.4g} to {down_to}{now:.4g}. ")
-    limit = "its peak"
-    if is_measured:
-        limit += " (about twice that in a blocking step)"
-        limit += f" or {tuning.SMALL_RATE} of the weights' size, whichever is larger"
-    return (
-        f"has its settings rescaled for {workers} workers. {''.join(sorted(changes))}Its learning "
-        f"rate is multiplied by {up_to}{most:.3g}, but never exceeds {limit}. The param_groups "
-        f"keep your values, and {context.spell('translate', False)} turns rescaling off."
-    )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from functools import partial
 from itertools import pairwise
 from typing import Any
@@ -40,29 +39,23 @@ def sgd_with_eps(parameters: Any, lr: float) -> optim.SGD:
 
 
 @pytest.mark.parametrize(
-    ("inner", "verdict"),
+    ("inner", "normalizes"),
     [
-        (type("Own", (optim.AdamW,), {}), "normalizes its updates"),
-        (optim.RMSprop, "normalizes its updates"),
-        (Signs, "normalizes its updates"),
-        (sgd_with_eps, "is linear in the gradients"),
+        (type("Own", (optim.AdamW,), {}), True),
+        (optim.RMSprop, True),
+        (Signs, True),
+        (sgd_with_eps, False),
     ],
 )
-def test_an_optimizer_is_judged_by_what_it_does(
-    inner: Any, verdict: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    with caplog.at_level(logging.DEBUG, "consensus_opt"):
-        Run(controlled_streaming(), 4, partial(inner, lr=0.01)).train(3)
-    assert f"{verdict}, as measured" in caplog.text
+def test_an_optimizer_is_judged_by_what_it_does(inner: Any, normalizes: bool) -> None:
+    run = Run(controlled_streaming(), 4, partial(inner, lr=0.01)).train(3)
+    assert run.optimizer.workers.normalizes is normalizes  # it is None unless it was measured
 
 
-def test_the_gradients_of_a_closure_are_measured(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_gradients_of_a_closure_are_measured() -> None:
     run = Run(controlled_streaming(), 4, partial(Signs, lr=0.01))
-    with caplog.at_level(logging.DEBUG, "consensus_opt"):
-        run.optimizer.step(
-            lambda: [setattr(p, "grad", torch.randn_like(p)) for p in run.x] and None
-        )
-    assert "normalizes its updates, as measured" in caplog.text
+    run.optimizer.step(lambda: [setattr(p, "grad", torch.randn_like(p)) for p in run.x] and None)
+    assert run.optimizer.workers.normalizes is True
 
 
 @pytest.mark.parametrize(("is_noise", "gain"), [(True, 2.0), (False, 1.0)])

@@ -101,11 +101,12 @@ def test_a_step_sends_a_quarter_of_an_all_reduce() -> None:
 def test_an_adaptive_optimizer_is_translated_and_says_so_once(
     inner: Any, settings: dict[str, Any], rates: list[float], caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level("DEBUG", "consensus_opt")
+    caplog.set_level("INFO", "consensus_opt")
     found = train(start(exact(), inner))
     torch.testing.assert_close(found, plain(partial(inner, **settings), rates), atol=1e-4, rtol=0)
-    assert caplog.text.count("rescaled for") == (rates is TRANSLATED)
-    assert ("weight decay falls from 0.2 to 0.1." in caplog.text) == ("weight_decay" in settings)
+    in_steps = "".join(each for each in caplog.messages if "In step" in each)
+    assert in_steps.count("multiplied the learning rate") == (rates is TRANSLATED)
+    assert in_steps.count("divided the weight decay by 2") == ("weight_decay" in settings)
 
 
 def test_settings_stay_when_asked_and_for_one_worker() -> None:
