@@ -42,44 +42,8 @@ from consensus_opt.transports.transport import Transport
 class ReducingEngine(Engine):
     """An engine that reduces the gradients inside a replica itself, as FSDP and DeepSpeed do.
 
-    A subclass overrides :meth:`route`. If its jobs need not change their method, it is enough to
-    override :meth:`hook_gradients`.
+    A subclass overrides :meth:`route`.
     """
-
-    def route(self, transport: Transport) -> Route:
-        return _HookedForGood(self, transport)
-
-    def hook_gradients(self, exchange: Exchange, transport: Transport) -> None:
-        """From now on, let the exchange average the gradients before they are clipped."""
-        raise NotImplementedError(f"{type(self).__name__} has to override route()")
-
-    def before_update(self) -> None:
-        """Average the gradients that no backward pass has completed."""
-
-
-class _HookedForGood(Route):
-    """The route of an engine that cannot undo ``hook_gradients``."""
-
-    def __init__(self, engine: ReducingEngine, transport: Transport) -> None:
-        super().__init__(transport)
-        self._engine = engine
-        self._is_hooked = False
-
-    def across_workers(self, exchange: Exchange) -> None:
-        self._engine.hook_gradients(exchange, self.transport)
-        self._is_hooked = True
-
-    def check_within_worker(self) -> None:
-        if self._is_hooked:
-            raise ValueError(
-                f"{type(self._engine).__name__} cannot undo hook_gradients(); to change the "
-                "method, let its route() return a Route"
-            )
-
-    check_across_workers = check_within_worker
-
-    def before_update(self) -> None:
-        self._engine.before_update()
 
 
 class GradientSteps(Keeper):

@@ -11,6 +11,7 @@ import torch
 from benchmarks.simulated_gpu.cluster import Cluster, model_and_optimizer
 from benchmarks.simulated_gpu.streams import Stream
 from consensus_opt import ConsensusOptimizer, Method
+from consensus_opt.backends._route import Route
 from consensus_opt.integrations.deepspeed._gradients import _PARTITIONS, ZeROAverager
 from consensus_opt.quantized._buckets import HookedAverager
 from consensus_opt.quantized._exchange import Exchange
@@ -21,6 +22,15 @@ from consensus_opt.transports import Transport
 LAYER_SECONDS = 0.002
 
 
+class _Route(Route):
+    def __init__(self, transport: Transport, hook: Callable[[Exchange, Transport], None]) -> None:
+        super().__init__(transport)
+        self._hook = hook
+
+    def across_workers(self, exchange: Exchange) -> None:
+        self._hook(exchange, self.transport)
+
+
 class _Engine(ReducingEngine):
     """Leaves it to the training what to do with the exchange."""
 
@@ -28,8 +38,8 @@ class _Engine(ReducingEngine):
         super().__init__(optimizer)
         self._hook = hook
 
-    def hook_gradients(self, exchange: Exchange, transport: Transport) -> None:
-        self._hook(exchange, transport)
+    def route(self, transport: Transport) -> Route:
+        return _Route(transport, self._hook)
 
 
 class DDP:
