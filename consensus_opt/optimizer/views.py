@@ -60,8 +60,19 @@ class Models(list[nn.Module]):
 class Workers:
     """What adapters and the prefix need of the keeper, whichever method it has at the time.
 
-    They can also read the fields of its ``Context`` and ``State``.
+    The names that are declared here are the keeper's own, and are documented there. The fields of
+    its ``Context`` and ``State`` can be read too.
     """
+
+    are_identical: bool
+    needs_own_state: bool
+    monitor: Monitor
+    route: Route
+    drain: Callable[[], None]
+    expect_averaged_gradients: Callable[[], None]
+    before_update: Callable[[Step], None]
+    after_update: Callable[[Step], None]
+    common_values: Callable[[], CommonValues]
 
     def __init__(self, keeper: Keeper) -> None:
         self._keeper = keeper
@@ -73,30 +84,12 @@ class Workers:
 
     def __getattr__(self, name: str) -> Any:
         keeper = self._keeper
+        if name in Workers.__annotations__:
+            return getattr(keeper, name)
         if name == "is_left_out":
             return keeper.workers.is_left_out
         field = _ALIASES.get(name, name)
         return getattr(keeper.state if field in keeper.state._fields else keeper.context, field)
-
-    @property
-    def are_identical(self) -> bool:
-        """Whether all workers are known to hold the same parameters and optimizer state."""
-        return self._keeper.are_identical
-
-    @property
-    def needs_own_state(self) -> bool:
-        """Whether a checkpoint needs our entry, for the clock of rounds or to name the method."""
-        return self._keeper.needs_own_state
-
-    @property
-    def monitor(self) -> Monitor:
-        """Writes records, log lines and warnings."""
-        return self._keeper.monitor
-
-    @property
-    def route(self) -> Route:
-        """Decides which ranks average their gradients."""
-        return self._keeper.route
 
     def atomically(self, call: Callable[[], Result]) -> Result:
         """Run collective calls that an elastic job repeats as a whole if a worker dies in them."""
@@ -115,19 +108,11 @@ class Workers:
         with self._keeper.context.guard.hold():
             return self._keeper.checks.before_call(call, extra)
 
-    def drain(self) -> None:
-        """Wait for the messages in flight, and raise if their check has failed."""
-        self._keeper.drain()
-
     def skip_to(self, clock: int) -> None:
         """Move the clock on to a step that training has reached without this optimizer."""
         self._keeper.drop_flight()
         self._keeper.assign(clock=clock)
         self._keeper.begin_period(clock)
-
-    def expect_averaged_gradients(self) -> None:
-        """Take note that all workers have the same gradients in the next step, and rightly so."""
-        self._keeper.expect_averaged_gradients()
 
     def skip_update(self) -> None:
         """Let the coming step leave out the inner optimizer's update; its round still runs."""
@@ -143,14 +128,6 @@ class Workers:
         """Take note that nothing has to be averaged before the workers can stay identical."""
         self._keeper.are_identical = True
 
-    def before_update(self, step: Step) -> None:
-        """Begin a step that the inner optimizer takes by itself."""
-        self._keeper.before_update(step)
-
-    def after_update(self, step: Step) -> None:
-        """End such a step."""
-        self._keeper.after_update(step)
-
     def with_state(self, inner: dict[str, Any]) -> dict[str, Any]:
         """Return a state dict of the inner optimizer, with the method's state added."""
         return state_dicts.with_rounds(inner, self._keeper)
@@ -158,10 +135,6 @@ class Workers:
     def parameters(self) -> Buckets:
         """Return the parameters of the next round."""
         return self._keeper.context.participants(self._keeper.state.moved).x
-
-    def common_values(self) -> CommonValues:
-        """Return what all workers have in common until the next step."""
-        return self._keeper.common_values()
 
     def context_for(self, optimizer: Any) -> Context:
         """Return a context in which these workers can compare another optimizer's state."""
