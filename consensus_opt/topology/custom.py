@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from consensus_opt.topology.graphs import Topology, Undirected
-from consensus_opt.topology.mixing_matrix import Matrix, MixingMatrix
+from consensus_opt.topology.mixing_matrix import MixingMatrix
 
 
 class _FixedSize(Topology):
@@ -107,5 +107,5 @@ class FromMatrix(_FixedSize):
         object.__setattr__(self, "weights", tuple(tuple(row) for row in matrix.tolist()))
         object.__setattr__(self, "n", mixing.n)
 
-    def _weights(self, n: int, phase: int) -> Matrix:
-        return np.array(self.weights)
+    def _matrix(self, n: int, phase: int) -> MixingMatrix:
+        return MixingMatrix(np.array(self.weights))

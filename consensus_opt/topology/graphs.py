@@ -56,30 +56,17 @@ class Topology(ABC):
         return _mixing(self, n, phase % self.cycle(n))
 
     @abstractmethod
-    def _weights(self, n: int, phase: int) -> Matrix:
-        """Return the (n, n) weights; n fits, and 0 <= phase < cycle(n)."""
-
-
-class _ByRows(Topology):
-    """A topology that computes a rank's row without building the dense matrix."""
-
-    def _weights(self, n: int, phase: int) -> Matrix:
-        return np.array(self._matrix(n, phase).weights)
-
-    @abstractmethod
     def _matrix(self, n: int, phase: int) -> MixingMatrix:
-        """Return the lazy matrix; a subclass that overrides ``_weights`` gets a dense one."""
+        """Return the matrix, which may be lazy; n fits, and 0 <= phase < cycle(n)."""
 
 
 # 32 holds a cycle of every periodic topology up to n = 16384.
 @lru_cache(maxsize=32)
 def _mixing(topology: Topology, n: int, phase: int) -> MixingMatrix:
-    if isinstance(topology, _ByRows) and type(topology)._weights is _ByRows._weights:
-        return topology._matrix(n, phase)
-    return MixingMatrix(topology._weights(n, phase))
+    return topology._matrix(n, phase)
 
 
-class Undirected(_ByRows):
+class Undirected(Topology):
     """One fixed undirected graph with Metropolis-Hastings weights w_ij = 1/(1 + max(d_i, d_j))."""
 
     def _matrix(self, n: int, phase: int) -> MixingMatrix:
@@ -107,8 +94,6 @@ class Complete(Undirected):
         return nx.complete_graph(n)
 
     def _matrix(self, n: int, phase: int) -> MixingMatrix:
-        if type(self)._graph is not Complete._graph:
-            return super()._matrix(n, phase)
         return _symmetric(n, lambda i: {j: 1 / n for j in range(n) if j != i})
 
 
@@ -156,7 +141,7 @@ class Torus(Undirected):
 
 
 @dataclass(frozen=True)
-class StaticExponential(_ByRows):
+class StaticExponential(Topology):
     """Rank i weighs itself and ranks i + 1, i + 2, i + 4, ... (mod n) equally; directed.
 
     Source: Ying et al., NeurIPS 2021, on exponential graphs for decentralized training.
@@ -167,7 +152,7 @@ class StaticExponential(_ByRows):
 
 
 @dataclass(frozen=True)
-class OnePeerExponential(_ByRows):
+class OnePeerExponential(Topology):
     """In phase k, rank i averages with rank i + 2^k (mod n): one message a rank, directed.
 
     Its cycle gives the exact mean if n is a power of two. Source: Ying et al., NeurIPS 2021.
@@ -181,7 +166,7 @@ class OnePeerExponential(_ByRows):
 
 
 @dataclass(frozen=True)
-class BaseGraph(_ByRows):
+class BaseGraph(Topology):
     """The Base-(k+1) graph: at most k peers in a phase, the exact mean after a cycle, for every n.
 
     Source: Takezawa et al., NeurIPS 2023, arXiv 2305.11420; constructed in ``base_graph``.

@@ -101,7 +101,7 @@ def test_no_argument_or_component_is_left_out() -> None:
         if isinstance(each, type) and dataclasses.is_dataclass(each)
     }
     assert {each.__name__ for each in defined} - COMPONENTS.keys() == {
-        *("Weighted", "Topology", "Undirected", "_ByRows", "_FixedSize"),  # base classes
+        *("Weighted", "Topology", "Undirected", "_FixedSize"),  # base classes
         *("Distance", "Outcome", "MixingMatrix"),  # results
         *("Rule", "FixedShare", "StepTarget", "DefaultRule"),  # Steering selects one of them
     }
