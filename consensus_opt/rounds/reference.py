@@ -1,6 +1,6 @@
 """The methods in plain loops, up to ``controlled_streaming()``: the package computes the same.
 
-A worker is one tensor, or one row of ``x``. This is the oracle of the tests and of ``verify``.
+A worker is one tensor, or one row of ``x``. This is the oracle of ``verify`` and of the tests.
 """
 
 import math
@@ -14,26 +14,6 @@ from torch import Tensor
 Workers = list[Tensor]
 BLOCK = 256  # values that share a scale
 PARTS = 256  # of the model, sent in turn
-
-
-def train(
-    x: Workers,
-    update: Callable[[int, Tensor], Tensor],
-    run_round: Callable[[Workers], Workers],
-    period: int,
-    steps: int,
-) -> Workers:
-    """Let each worker m take steps of its own, with a round after every ``period`` of them."""
-    for clock in range(1, steps + 1):
-        x = [update(m, x_m) for m, x_m in enumerate(x)]
-        if clock % period == 0:
-            x = run_round(x)
-    return x
-
-
-def local_sgd(x: Workers) -> Workers:
-    """Give every worker the mean of all."""
-    return [torch.stack(x).mean(0) for _ in x]
 
 
 def gossip(x: Workers, weights: Sequence[Sequence[float]]) -> Workers:
@@ -63,13 +43,6 @@ def streaming(
         is_sent[size * turn // parts : size * (turn + 1) // parts] = True
         x = [update(m, x_m + pull * (mean - x_m) * is_sent, x_m) for m, x_m in enumerate(x)]
     return x
-
-
-def one_bit(x: Workers, reference: Tensor, pull: float) -> tuple[Workers, Tensor]:
-    """Let two workers swap the signs of one block; return them and their new reference."""
-    sent = [(x_m - reference).sign() * (x_m - reference).abs().mean() for x_m in x]
-    mean = torch.stack(sent).mean(0)
-    return [x_m + pull * (mean - q_m) for x_m, q_m in zip(x, sent, strict=True)], reference + mean
 
 
 def controlled_streaming(
@@ -167,18 +140,6 @@ class Control:
         self.peak = max(self.peak, self.smoothed)
         now = self.smoothed / self.weight
         return now, min(max(self.peak, now), 2 * now / decay)
-
-
-class FixedShare(Control):
-    """That of ``controlled_streaming(share=share, translate=False)``, which has no target."""
-
-    def __init__(self, share: float) -> None:
-        super().__init__(math.nan)
-        self.level = share if share <= 1 else 1 + math.ceil(share)
-
-    def steer(self, distance: float, target: float) -> float:
-        """Keep the level."""
-        return target
 
 
 class DefaultControl(Control):

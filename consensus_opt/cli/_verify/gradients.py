@@ -13,7 +13,7 @@ from consensus_opt import quantized_gradients
 from consensus_opt.cli._verify.engines import Shard, Trained, Trainer
 from consensus_opt.cli._verify.job import VerifyJob
 from consensus_opt.cli._verify.model import CPU, Data, Task, difference, simulate
-from consensus_opt.cli._verify.ranks import compare_histories
+from consensus_opt.cli._verify.ranks import compare_histories, mean_of_ranks
 from consensus_opt.quantized._columns import has_column_scales
 from consensus_opt.quantized._layout import Gradient
 from consensus_opt.quantized._reference import Reference
@@ -66,9 +66,7 @@ def _compare_with_all_reduce(job: VerifyJob, task: Task, history: list[Tensor], 
         data = Data(task, layer, CPU)
         gradients = [data.of_rank(job.rank, step) for step in range(task.steps)]
         sums.append(torch.stack(gradients).sum(0).flatten())
-    mean = torch.cat(sums).to(job.device)
-    job.world.mean(mean)
-    exact = -mean.cpu()
+    exact = -mean_of_ranks(job, torch.cat(sums))
     final = torch.cat([seen[-1] for seen in history]).float()
     error = float(final.dist(exact) / exact.norm())
     if error <= most:

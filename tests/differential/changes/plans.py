@@ -41,6 +41,11 @@ def rate(updates: int) -> float:
     return 0.2 / (1 + 0.2 * updates)
 
 
+def mean_for_all(x: Tensor) -> Tensor:
+    """Give every worker, which is a row, the mean of all."""
+    return x.mean(0).expand_as(x).clone()
+
+
 @dataclass(frozen=True)
 class Plan:
     """A job of four ranks.
@@ -113,11 +118,11 @@ class Oracle:
     def change(self, step: int, x: Tensor) -> Tensor:
         """Return the weights after the change before this step."""
         if self._name == "streaming" and step > self._began:  # a round is in flight
-            x = torch.stack(reference.local_sgd(list(x)))
+            x = mean_for_all(x)
         name = self._plan.changes[step]
         if name in (*IDENTICAL, "DiLoCo"):
-            x = torch.stack(reference.local_sgd(list(x)))
-            self._momentum = torch.stack(reference.local_sgd(list(self._momentum)))
+            x = mean_for_all(x)
+            self._momentum = mean_for_all(self._momentum)
             self._updates = [self._updates[0]] * self._workers
         self._begin(name, step)
         return x
@@ -131,7 +136,7 @@ class Oracle:
         if self._start is None:
             self._start = x[0]
         if self._name == "streaming":
-            x = torch.stack(reference.local_sgd(list(x)))
+            x = mean_for_all(x)
         x = x.clone()
         for m in set(range(self._workers)) - overflows:
             self._momentum[m] = MOMENTUM * self._momentum[m] + gradients[m]
@@ -163,7 +168,7 @@ class Oracle:
 
     def _round(self, x: Tensor) -> Tensor:
         if self._name == "local SGD":
-            return torch.stack(reference.local_sgd(list(x)))
+            return mean_for_all(x)
         if self._name == "gossip":
             weights = Ring().mixing(self._workers).weights.tolist()
             return torch.stack(reference.gossip(list(x), weights))

@@ -18,7 +18,6 @@ from consensus_opt import (
     local_sgd,
     streaming,
 )
-from consensus_opt.rounds import reference
 from tests.support.noise import ADAM, SGD, Run
 from tests.support.problems import same
 from tests.support.thoroughness import crossed
@@ -26,12 +25,19 @@ from tests.support.thoroughness import crossed
 one_bit = partial(streaming, compress="1bit", translate=False)
 
 
+def swap_signs(x: list[Tensor], reference: Tensor, pull: float) -> tuple[list[Tensor], Tensor]:
+    """Let two workers swap the signs of one block; return them and their new reference."""
+    sent = [(x_m - reference).sign() * (x_m - reference).abs().mean() for x_m in x]
+    mean = torch.stack(sent).mean(0)
+    return [x_m + pull * (mean - q_m) for x_m, q_m in zip(x, sent, strict=True)], reference + mean
+
+
 def test_two_workers_follow_the_reference() -> None:
     run = Run(one_bit(1), 2, partial(torch.optim.SGD, lr=0.1), [256])
     x, shared = list(run.values()), run.values()[0]
     for step in range(2):  # later on, the rounded scale flips signs
         run.train(1)
-        x, shared = reference.one_bit(x, shared, 1.5) if step else (x, shared)
+        x, shared = swap_signs(x, shared, 1.5) if step else (x, shared)
         x = [x_m - 0.1 * g_m for x_m, g_m in zip(x, run.x[0].grad, strict=True)]
     torch.testing.assert_close(run.values(), torch.stack(x), atol=2e-3, rtol=0)
 

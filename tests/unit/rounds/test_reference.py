@@ -62,6 +62,18 @@ class Workers:
         return self.values()
 
 
+class FixedShare(reference.Control):
+    """That of ``controlled_streaming(share=share, translate=False)``, which has no target."""
+
+    def __init__(self, share: float) -> None:
+        super().__init__(math.nan)
+        self.level = share if share <= 1 else 1 + math.ceil(share)
+
+    def steer(self, distance: float, target: float) -> float:
+        """Keep the level."""
+        return target
+
+
 def ring(n: int) -> Tensor:
     return sum(torch.eye(n).roll(shift, 0) for shift in (-1, 0, 1)) / 3
 
@@ -72,7 +84,7 @@ def in_steps(target: float, **options: object) -> dict:
 
 def control_of(options: dict, messages: reference.Messages, normalizes: bool) -> reference.Control:
     if "share" in options:
-        return reference.FixedShare(options["share"])
+        return FixedShare(options["share"])
     if "target" in options:
         return reference.Control(options["target"], max_bits=1 if "max_bytes" in options else 4)
     return reference.DefaultControl(messages, normalizes, options.get("tolerance", 1))

@@ -32,11 +32,18 @@ START, OPTIMA = (random_rows(4, 30, seed, torch.float64) for seed in (0, 1))
 RING = [[0 if abs(m - j) == 2 else 1 / 3 for j in range(4)] for m in range(4)]
 
 
-def by_reference(run_round: Any, steps: int) -> Tensor:
-    def update(m: int, x: Tensor) -> Tensor:
-        return x - 0.1 * (x - OPTIMA[m])
+def mean_for_all(x: list[Tensor]) -> list[Tensor]:
+    return [torch.stack(x).mean(0) for _ in x]
 
-    return torch.stack(reference.train(list(START), update, run_round, 3, steps))
+
+def by_reference(run_round: Any, steps: int) -> Tensor:
+    """Let each worker take steps of its own, with a round after every third."""
+    x = list(START)
+    for clock in range(1, steps + 1):
+        x = [x_m - 0.1 * (x_m - optimum) for x_m, optimum in zip(x, OPTIMA, strict=True)]
+        if clock % 3 == 0:
+            x = run_round(x)
+    return torch.stack(x)
 
 
 @as_named()
@@ -50,7 +57,7 @@ def descend(x: Tensor, optimizer: ConsensusOptimizer, steps: int) -> Tensor:
 @pytest.mark.parametrize(
     ("method", "run_round"),
     [
-        (local_sgd(3), reference.local_sgd),
+        (local_sgd(3), mean_for_all),
         (gossip_sgd("ring", 3), partial(reference.gossip, weights=RING)),
         (dppf(3, alpha=0.5, lam=Constant(0.1)), partial(reference.dppf, pull=0.5, push=0.1)),
     ],
@@ -93,7 +100,7 @@ def test_an_average_from_outside_has_a_memory_that_is_saved(delay: int) -> None:
     means = [START]
 
     def run_round(x: list[Tensor]) -> list[Tensor]:
-        means.append(torch.stack(reference.local_sgd(x)))
+        means.append(torch.stack(mean_for_all(x)))
         return list(1.5 * means[-1] - 0.5 * means[-2])
 
     method = Method(Every(3), Ahead(), delay=delay)
