@@ -97,7 +97,7 @@ class Simulation:
         """Return the gradients of all workers at ``rows``, shape ``(n, P)``, and their losses."""
         rows = rows.detach().requires_grad_()
         with torch.enable_grad():
-            run = vmap(self._loss_of(self._loss), randomness="different")
+            run = vmap(self._loss_of_worker, randomness="different")
             losses, buffers = run(rows, self._buffers, x, y)
             (gradients,) = torch.autograd.grad(losses.sum(), rows)  # rows are independent
         for name, value in buffers.items():
@@ -116,31 +116,21 @@ class Simulation:
 
     def losses(self, x: Tensor, y: Tensor) -> Tensor:
         """Return the loss of each worker on the same data, in ``eval()`` mode; shape ``(n,)``."""
-        return self._evaluate(self._loss, x, y)
-
-    @torch.no_grad()
-    def ensemble(self, x: Tensor) -> Tensor:
-        """Return the mean of the probabilities that the workers give to each class."""
-        return self.optimizer.ensemble(self._evaluate(lambda outputs, _: outputs.softmax(-1), x, x))
+        self.model.eval()
+        run = vmap(self._loss_of_worker, in_dims=(0, 0, None, None))
+        losses: Tensor = run(self.flat, self._buffers, x, y)[0]
+        return losses
 
     def mean(self) -> nn.Module:
         """Return the mean model, which is the one to evaluate."""
         with self.optimizer.averaged():
             return self.worker(0)
 
-    def _evaluate(self, loss: Loss, x: Tensor, y: Tensor) -> Tensor:
-        self.model.eval()
-        run = vmap(self._loss_of(loss), in_dims=(0, 0, None, None))
-        return run(self.flat, self._buffers, x, y)[0]
-
-    def _loss_of(self, loss: Loss) -> Callable[..., tuple[Tensor, dict[str, Tensor]]]:
-        def run(row: Tensor, buffers: dict[str, Tensor], x: Tensor, y: Tensor) -> Any:
-            # One dict, not two: a buffer that the model replaces is written back into it.
-            tensors = {**self._unflatten(row), **buffers}
-            outputs = functional_call(self.model, tensors, (x,))
-            return loss(outputs, y), {name: tensors[name] for name in buffers}
-
-        return run
+    def _loss_of_worker(self, row: Tensor, buffers: dict[str, Tensor], x: Tensor, y: Tensor) -> Any:
+        # One dict, not two: a buffer that the model replaces is written back into it.
+        tensors = {**self._unflatten(row), **buffers}
+        outputs = functional_call(self.model, tensors, (x,))
+        return self._loss(outputs, y), {name: tensors[name] for name in buffers}
 
     def _unflatten(self, row: Tensor) -> dict[str, Tensor]:
         chunks = torch.split(row, [p.numel() for p in self._trainable.values()])

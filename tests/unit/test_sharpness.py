@@ -321,5 +321,6 @@ def test_an_ensemble_is_the_mean_of_what_the_workers_say() -> None:
         simulation.step(torch.randn(N, 8, 5), torch.randint(0, 3, (N, 8)))
     x = torch.randn(10, 5)
     each = torch.stack([simulation.worker(m)(x).softmax(-1) for m in range(N)]).detach()
-    torch.testing.assert_close(simulation.ensemble(x), each.mean(0))
-    assert not torch.allclose(simulation.ensemble(x), simulation.mean()(x).softmax(-1), atol=1e-6)
+    ensemble = simulation.optimizer.ensemble(each)
+    torch.testing.assert_close(ensemble, each.mean(0))
+    assert not torch.allclose(ensemble, simulation.mean()(x).softmax(-1), atol=1e-6)
