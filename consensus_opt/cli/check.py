@@ -34,11 +34,8 @@ class Rank(NamedTuple):
     node: str
     gpu: str
     versions: str
-    ordered_nccl: bool
-    nccl: str = ""
-    cuda: str = ""
-    settings: tcp.Settings | None = None
-    driver: str = ""
+    nccl_fault: str
+    settings: tcp.Settings
 
 
 class Findings(NamedTuple):
@@ -64,7 +61,7 @@ class Findings(NamedTuple):
         advice = ""
         if self.link is not None:
             lines += [self.link.describe()]
-            settings = [each.settings or {} for ranks in self.nodes for each in ranks]
+            settings = [each.settings for ranks in self.nodes for each in ranks]
             advice = tcp.advice(self.link, settings, over_nccl=self.backend == "nccl")
         lines += [f"Warning: {fault}" for fault in self._faults()]
         return "\n\n".join(filter(None, ["\n".join(lines), advice]))
@@ -87,13 +84,8 @@ class Findings(NamedTuple):
         if len({*gpus}) < len(gpus):
             yield "ranks share a GPU; start one rank for each GPU."
         if self.backend == "nccl" and 1 < len(self.nodes) < len(ranks):
-            for fault in launch_order.describe(Counter(map(_nccl_fault, ranks))):
+            for fault in launch_order.describe(Counter(each.nccl_fault for each in ranks)):
                 yield f"if you use replica_size: {fault}."
-
-
-def _nccl_fault(rank: Rank) -> str:
-    versions = launch_order.Versions(rank.nccl, rank.cuda, rank.driver)
-    return launch_order.fault_of(rank.ordered_nccl, versions)
 
 
 def examine(engine: str, timeout: float, pause: float = PAUSE) -> Findings | None:
@@ -138,8 +130,8 @@ def _nodes(transport: BackendTransport) -> list[list[Rank]]:
     }
     versions = ", ".join(f"{name} {version}" for name, version in named.items() if version)
     host = socket.gethostname()
-    own = Rank(transport.rank, host, machine(), str(gpu), versions, launch_order.is_ordered())
-    own = own._replace(settings=tcp.settings(), **found._asdict())
+    fault = launch_order.fault_of(launch_order.is_ordered(), found)
+    own = Rank(transport.rank, host, machine(), str(gpu), versions, fault, tcp.settings())
     nodes: dict[str, list[Rank]] = {}
     for text in gather_texts(transport, json.dumps(own)):
         each = Rank(*json.loads(text))

@@ -13,10 +13,11 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, NoReturn
 
+import psutil
 import torch
 import torch.distributed as dist
 
@@ -37,8 +38,6 @@ _COMMANDS = {
     "horovod": "horovodrun --network-interface {0}",
     "mpi": "mpirun --mca btl_tcp_if_include {0}",
 }
-_SIOCGIFADDR = 0x8915
-"""Linux's ioctl request for the IPv4 address of an interface."""
 
 
 def engine_of_launcher() -> str:
@@ -211,12 +210,9 @@ def interface_advice(engine: str, peer: str = "") -> str:
 
 def _addresses() -> dict[str, str]:
     """Return the names of the interfaces by their IPv4 addresses, without the loopback."""
-    found: dict[str, str] = {}
-    if sys.platform == "linux":
-        from fcntl import ioctl
-
-        for _, name in socket.if_nameindex():
-            with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
-                answer = ioctl(probe, _SIOCGIFADDR, name.encode().ljust(256, b"\0"))
-                found[socket.inet_ntoa(answer[20:24])] = name
-    return {address: name for address, name in found.items() if name != "lo"}
+    return {
+        each.address: name
+        for name, addresses in psutil.net_if_addrs().items()
+        for each in addresses
+        if each.family == socket.AF_INET and name != "lo"
+    }

@@ -14,6 +14,7 @@ import pytest
 
 from benchmarks import network
 from benchmarks.common import launchers
+from consensus_opt.backends.launch_order import Versions, fault_of
 from consensus_opt.backends.stores import to_listen_on
 from consensus_opt.cli import main, meeting, units
 from consensus_opt.cli.check import Findings, Rank
@@ -195,6 +196,10 @@ def test_alone_it_says_how_to_start_it(capsys: pytest.CaptureFixture[str]) -> No
     assert "torchrun ... -m consensus_opt check" in capsys.readouterr().err
 
 
+def nccl_fault(**versions: str) -> str:
+    return fault_of(True, Versions("2.26.2", "12.10")._replace(**versions))
+
+
 @pytest.mark.parametrize(
     ("layout", "last", "warning"),
     [
@@ -202,14 +207,22 @@ def test_alone_it_says_how_to_start_it(capsys: pytest.CaptureFixture[str]) -> No
         ([[0], [1, 2, 3]], {}, "equally many"),
         ([[0, 1], [2, 3]], {"versions": "older"}, "versions differ"),
         ([[0, 1], [2, 3]], {"gpu": "GPU 2"}, "share a GPU"),
-        ([[0, 1], [2, 3]], {"ordered_nccl": False}, "set NCCL_LAUNCH_ORDER_IMPLICIT"),
-        ([[0, 1], [2, 3]], {"nccl": "2.21.5"}, "NCCL 2.21.5 ignores"),
-        ([[0, 1], [2, 3]], {"cuda": "11.8"}, "CUDA 12.3 or newer"),
-        ([[0, 1], [2, 3]], {"driver": "12.2"}, "driver is for CUDA 12.2 on 1 of"),
+        (
+            [[0, 1], [2, 3]],
+            {"nccl_fault": fault_of(False, Versions())},
+            "set NCCL_LAUNCH_ORDER_IMPLICIT",
+        ),
+        ([[0, 1], [2, 3]], {"nccl_fault": nccl_fault(nccl="2.21.5")}, "NCCL 2.21.5 ignores"),
+        ([[0, 1], [2, 3]], {"nccl_fault": nccl_fault(cuda="11.8")}, "CUDA 12.3 or newer"),
+        (
+            [[0, 1], [2, 3]],
+            {"nccl_fault": nccl_fault(driver="12.2")},
+            "driver is for CUDA 12.2 on 1 of",
+        ),
     ],
 )
 def test_each_fault_gets_its_own_warning(layout: list[list[int]], last: dict, warning: str) -> None:
-    ranks = [Rank(m, "host", "", f"GPU {m}", "same", True, "2.26.2", "12.10") for m in range(4)]
+    ranks = [Rank(m, "host", "", f"GPU {m}", "same", nccl_fault(), {}) for m in range(4)]
     ranks[3] = ranks[3]._replace(**last)
     shown = Findings("nccl", [[ranks[m] for m in each] for each in layout], None).describe()
     (found,) = re.findall("Warning: .*", shown)
