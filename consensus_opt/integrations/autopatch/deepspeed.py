@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 
 from consensus_opt._log import warn
 from consensus_opt.integrations.autopatch import block
-from consensus_opt.patching import after_import
+from consensus_opt.patching import after_import, wrap
 
 Handler: TypeAlias = Callable[[dict[str, Any], Callable[[], Any]], Any]
 """Creates an engine, given a call's arguments by name and a function that passes the call on."""
@@ -63,7 +63,7 @@ def _wrap(deepspeed: Any) -> None:
     for module in list(sys.modules.values()):  # also after "from deepspeed import initialize"
         if type(module) is ModuleType and vars(module).get("initialize") is original:
             vars(module)["initialize"] = initialize
-    _warn_of_unread_blocks(deepspeed.DeepSpeedEngine)
+    wrap(deepspeed.DeepSpeedEngine, "__init__", _warn_of_unread_blocks)
 
 
 def _is_from_lightning(args: Any) -> bool:
@@ -72,24 +72,18 @@ def _is_from_lightning(args: Any) -> bool:
     return is_imported and set(getattr(args, "__dict__", ())) == {"device_rank"}
 
 
-def _warn_of_unread_blocks(engine_class: Any) -> None:
+def _warn_of_unread_blocks(construct: Any, engine: Any, *args: Any, **kwargs: Any) -> None:
     """Warn of a block that reaches an engine: the adapter removes a block that it has read."""
-    construct = engine_class.__init__
-
-    @functools.wraps(construct)
-    def checked(engine: Any, *args: Any, **kwargs: Any) -> None:
-        config = getattr(kwargs.get("config_class"), "_param_dict", kwargs.get("config"))
-        for path in block.similar_keys(config):
-            warn(
-                f"{path!r} in the DeepSpeed configuration was not read, and has no effect; write "
-                'the block at the top level as "consensus": {"method": ...}, and create the engine '
-                "with deepspeed.initialize(...) after 'import consensus_opt'; under Lightning use "
-                "ConsensusStrategy",
-                stacklevel=2,
-            )
-        construct(engine, *args, **kwargs)
-
-    engine_class.__init__ = checked
+    config = getattr(kwargs.get("config_class"), "_param_dict", kwargs.get("config"))
+    for path in block.similar_keys(config):
+        warn(
+            f"{path!r} in the DeepSpeed configuration was not read, and has no effect; write the "
+            'block at the top level as "consensus": {"method": ...}, and create the engine with '
+            "deepspeed.initialize(...) after 'import consensus_opt'; under Lightning use "
+            "ConsensusStrategy",
+            stacklevel=3,
+        )
+    construct(engine, *args, **kwargs)
 
 
 after_import("deepspeed", _wrap)
