@@ -1,1 +1,1 @@
-"""How well `auto()` chooses: by the data of simulated workers, and by the clock."""
+"""How well `auto()` tells data that differ, on simulated workers."""

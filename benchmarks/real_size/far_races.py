@@ -81,8 +81,7 @@ class Course:
             return ()
         if self.task != "gpt":
             return ALONE, far_rivals.LOW_RANK, self._stretched(runs, self.best(runs, best))
-        ours = [far_rivals.LOW_RANK] if self.round_trip else far_rivals.OURS
-        return ALONE, *ours, *(self._stretched(runs, each) for each in best), FP16
+        return ALONE, *far_rivals.OURS, *(self._stretched(runs, each) for each in best), FP16
 
     def races(self, runs: Sequence[Run]) -> dict[str, FarRace]:
         """Return the race for each processor whose pace is known.

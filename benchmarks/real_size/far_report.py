@@ -177,7 +177,7 @@ def _all_curves(by_name: dict[str, dict[int, float]], axes: Any) -> None:
 
 def _fastest_curves(by_name: dict[str, dict[int, float]], axes: Any) -> None:
     timed = {name: own for name, own in by_name.items() if name not in _EXTRAPOLATED}
-    _curves(timed, axes, "The fastest four, enlarged")
+    _curves(timed, axes, "The fastest three, enlarged")
     axes.set_ylim(bottom=0)
 
 

@@ -9,7 +9,7 @@ from statistics import fmean
 
 from benchmarks.common import report
 from benchmarks.common.store import Run
-from benchmarks.real_size import far_report, predictions, rivals_report, studies
+from benchmarks.real_size import far_report, rivals_report, studies
 from benchmarks.real_size.jobs import OVERFIT, TASKS, Job
 from benchmarks.real_size.rivals import SEEDS
 from benchmarks.real_size.studies import run_of
@@ -21,7 +21,6 @@ Seeds = dict[int, float]
 def tables(runs: Sequence[Run]) -> Iterator[str]:
     yield tuning(runs)
     yield from rivals_report.tables(runs)
-    yield predictions.table(runs)
     yield dppf(runs)
     yield from far_report.tables(runs)
 

@@ -14,7 +14,7 @@ from benchmarks.common import report, store
 from benchmarks.common.ranks import run_ranks
 from benchmarks.step_cost import host, simulated
 from benchmarks.step_cost.models import MODELS
-from consensus_opt._auto.estimates import Cluster
+from consensus_opt.cli.cluster import Cluster
 
 NODES = 2, 8
 GBITS = 1, 10, 25

@@ -10,8 +10,8 @@ import torch
 
 from benchmarks.common.shapes import Shapes, resnet50, vit_b
 from benchmarks.step_cost.pinned import pinned
+from benchmarks.tolerances import prices
 from consensus_opt import Method
-from consensus_opt._auto import prices
 
 
 class Model(NamedTuple):

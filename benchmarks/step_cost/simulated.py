@@ -21,8 +21,8 @@ from benchmarks.simulated_gpu.cluster import (
 from benchmarks.simulated_gpu.device import HOST_COPY_SPEED, SimulatedGPU
 from benchmarks.step_cost.models import Model
 from consensus_opt import ConsensusOptimizer, Method
-from consensus_opt._auto import estimates
 from consensus_opt.backends.gradients.buckets import PredictedBucket, fill
+from consensus_opt.cli import cluster
 from consensus_opt.quantized._exchange import Exchange
 from consensus_opt.quantized._layout import BUCKET_VALUES, Gradient, bucket_values
 from consensus_opt.quantized._stages import Stages
@@ -87,7 +87,7 @@ class Job(Cluster):
     def _step(self, averages_over: Any) -> float:
         return train(self.gpu, partial(self.passes, averages_over), [], 1, 1).seconds
 
-    def all_reduce(self, link: estimates.Cluster, width: int) -> float:
+    def all_reduce(self, link: cluster.Cluster, width: int) -> float:
         """Return the seconds of a step that all-reduces gradients of so many bytes each."""
         if link.engine == "mpi":  # it blocks, in host memory
             size = width * values(self.model.shapes)
@@ -110,7 +110,7 @@ class Job(Cluster):
         model, inner = model_and_optimizer(self.gpu, self.model.shapes, self.model.optimizer)
         return ConsensusOptimizer(inner, method, model=model, broadcast=False, transport=transport)
 
-    def ours(self, optimizer: Any, link: estimates.Cluster, host: Sequence[float]) -> float:
+    def ours(self, optimizer: Any, link: cluster.Cluster, host: Sequence[float]) -> float:
         """Return the seconds of this optimizer's steps behind a link."""
         across, speed = optimizer.transport.across, link.bandwidth / 8
         if link.uses_nccl:
@@ -122,7 +122,7 @@ class Job(Cluster):
         passes = partial(self.passes, self.inside, before)
         return train(self.gpu, passes, [optimizer], WARM_UP, STEPS).seconds
 
-    def quantized(self, link: estimates.Cluster, host: Sequence[float]) -> float:
+    def quantized(self, link: cluster.Cluster, host: Sequence[float]) -> float:
         """Return the seconds of a step under ``quantized_gradients()``.
 
         MPI moves its messages as gloo does, because the receiving thread polls all the time.
@@ -173,9 +173,7 @@ def _finish(bucket: PredictedBucket) -> None:
     bucket.assign(dict.fromkeys(bucket.parameters, 0))
 
 
-def simulate(
-    _: int, model: Model, links: Sequence[estimates.Cluster], host: HostTimes
-) -> list[Run]:
+def simulate(_: int, model: Model, links: Sequence[cluster.Cluster], host: HostTimes) -> list[Run]:
     """Return a run for each link; all have the same nodes. This patches torch: use a child."""
     torch.manual_seed(0)
     nodes = links[0].nodes

@@ -1,1 +1,1 @@
-"""What each `tolerance` of `controlled_streaming()` sends and costs; `plan` advises from it."""
+"""What each `tolerance` of `controlled_streaming()` sends and costs."""

@@ -11,9 +11,9 @@ from itertools import product
 from benchmarks.common import cifar, report, store
 from benchmarks.common.measuring import on_ranks
 from benchmarks.common.store import Run, select
+from benchmarks.tolerances.prices import WORKERS
 from benchmarks.tolerances.runs import TOLERANCES, make, price, wanted
 from benchmarks.tolerances.tasks import IMAGES, OPTIMIZERS, TASKS
-from consensus_opt._auto.prices import WORKERS
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

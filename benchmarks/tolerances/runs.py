@@ -14,9 +14,9 @@ from benchmarks.common import store
 from benchmarks.common.contenders import DDP, STREAMING, Training, evaluate
 from benchmarks.common.store import Run, select
 from benchmarks.common.tasks import lengthened
+from benchmarks.tolerances.prices import Price
 from benchmarks.tolerances.tasks import IMAGES, TASKS
 from consensus_opt import RoundRecord
-from consensus_opt._auto.prices import Price
 
 SEED = 3
 TOLERANCES = (0.5, 1, 3)

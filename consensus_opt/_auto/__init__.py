@@ -1,13 +1,13 @@
-"""``auto()``: a running job measures its link and its data, and chooses its method.
+"""``auto()``: a running job tries methods, times its steps under each, and keeps the fastest.
 
 =================  ===================================================================
-``tuner.py``       decides when the ranks stop for a survey, and what follows from it
-``pace.py``        times a rank's own steps
-``survey.py``      measures the link, and gathers what all ranks have seen
 ``optimizers.py``  tells for which optimizers the benchmarks vouch
-``rule.py``        chooses a method; ``plan`` and ``check`` use it too
-``estimates.py``   the time of each method, with the losses and bytes of ``prices.py``
-``option.py``      such a method with its time and its loss
+``ladder.py``      lists the methods that accuracy allows; ``plan`` uses it too
+``window.py``      sums up the times of a rank's own steps
+``climb.py``       chooses the next rung from those times; it is pure, and has no clock
+``survey.py``      gathers what all ranks have seen, and probes the link
+``members.py``     has what the optimizers of one job share
+``tuner.py``       stops the ranks for a survey, and connects all this to an optimizer
 ``wording.py``     the line of a decision
 =================  ===================================================================
 """

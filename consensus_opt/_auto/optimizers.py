@@ -6,7 +6,6 @@ import math
 import re
 from typing import Any, NamedTuple
 
-from consensus_opt._auto import prices
 from consensus_opt.rounds.extensions._trust_ratio import TrustRatio
 
 
@@ -22,15 +21,22 @@ RISKS = {
     "overlap": Risk(0.0, ""),  # rounds that never block have not held the consensus distance
     "workers": Risk(0.05, "local steps ended above DDP's loss with so many workers"),
     "optimizer": Risk(0.1, "our benchmarks do not vouch for local steps with this optimizer"),
-    "unseen": Risk(0.1, "the workers' gradients have not been compared"),
     "distance": Risk(0.3, "control could not hold the consensus distance"),
     "trust ratio": Risk(0.5, "local steps end far above DDP's loss with LARS"),
     "data": Risk(1.2, "the workers' data differ"),
+    "memory": Risk(math.inf, "local steps need more memory than is free"),
     "route": Risk(math.inf, "this job cannot change to local steps"),
 }
 """From the least to the worst. The gaps are those of ``benchmarks.quality``, rounded up."""
 LASTING = "overlap", "distance", "data"
 """These risks are found at one moment, and hold for the rest of the job."""
+_NAMES = {
+    "Adam": "adam adamw adamax nadam radam fusedadam deepspeedcpuadam",
+    "Muon": "muon lion lamb fusedlamb lars rmsprop adafactor adagrad adadelta shampoo soap",
+    "SGD": "sgd nesterov asgd",
+}
+KINDS = {name: kind for kind, names in _NAMES.items() for name in names.split()}
+"""The nearest measured kind, by an optimizer's name; Muon stands for others that normalize."""
 _MOST_WORKERS = 32
 _VOUCHED = re.compile(
     r"(fused|deepspeedcpu)?(adamw?|sgd)|nesterov|(singledevice)?muon(withauxadam)?"
@@ -52,8 +58,8 @@ def risk_by_name(name: str, workers: int) -> str:
 
 
 def kind_by_name(name: str) -> str:
-    """Return the kind of optimizer whose prices count; Muon's stand for unknown ones."""
-    return "SGD" if name.endswith("sgd") else prices.KINDS.get(name, "Muon")
+    """Return the kind of optimizer whose benchmarks count; Muon's stand for unknown ones."""
+    return "SGD" if name.endswith("sgd") else KINDS.get(name, "Muon")
 
 
 def examine(optimizer: Any, workers: int) -> tuple[str, str]:

@@ -1,4 +1,4 @@
-"""A survey: all ranks stop between two steps, time their link, and share what each has seen.
+"""A survey: all ranks stop between two steps, share what each has seen, and probe their link.
 
 All functions here are collective, and return the same on all ranks (contract C3).
 """
@@ -8,12 +8,14 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import torch
 from torch import Tensor
 
-from consensus_opt._auto.estimates import Cluster
+from consensus_opt._auto.climb import Seen
+from consensus_opt._auto.ladder import Link
+from consensus_opt._auto.window import Timing
 from consensus_opt.methods.motion import rounded
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.monitoring import _data_skew
@@ -21,30 +23,57 @@ from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
 _FIRST_BYTES, _MOST_BYTES = 1 << 13, 1 << 25
-_GROWTH = 4
-_SHORTEST, _LONGEST = 0.01, 0.125
-"""A timed transfer lasts at least half a step, within these seconds; a token bucket holds less."""
+_LEAST_GROWTH, _MOST_GROWTH = 1.5, 8
+_SECONDS = 0.03
+"""A timed transfer lasts at least so long; a token bucket holds less."""
 _ROUND_TRIPS = 6
 """It also lasts at least so many round trips, or TCP's slow start would hide the bandwidth."""
-_FP32_BYTES = 4
 
 
 class Report(NamedTuple):
     """What a rank brings to a survey. Of each field, the largest value of all ranks counts.
 
     Attributes:
-        step: The seconds that a step computes.
+        steps: Those that it has counted; in ``hvd.join()`` it counts none.
         params: The values that a rank trains.
         kind: The index of the optimizer's kind.
         risk: The index of what speaks against local steps.
+        is_examining: Whether it is still open if the optimizer has a trust ratio.
+        lacks_matrices: Whether low-rank messages would be sent as signs.
+        minus_room: The fp32 copies of its parameters for which it has memory, negated.
         has_skipped: Whether this step has overflowed, after which loss scales may yet change.
+        elapsed: The seconds since the training began.
+        sent: The bytes that its worker has sent in them.
+        is_untimed: Whether it has timed no step. Otherwise the last three are its ``Timing``.
+        minus_messages: They are negated, because only the last rank waits for no other.
     """
 
-    step: float
+    steps: float
     params: float
     kind: float
     risk: float
+    is_examining: float
+    lacks_matrices: float
+    minus_room: float
     has_skipped: float
+    elapsed: float
+    sent: float
+    is_untimed: float
+    seconds: float
+    computed: float
+    minus_messages: float
+
+    @property
+    def seen(self) -> Seen:
+        timing = Timing(self.seconds, self.computed, -self.minus_messages)
+        known = None if self.is_untimed else timing
+        return Seen(int(self.steps), known, self.elapsed, self.sent, bool(self.is_examining))
+
+
+def wait_for(device: torch.device) -> None:
+    """Let a GPU finish the steps so far, so that their times can be read. It is not collective."""
+    if device.type == "cuda":
+        torch.cuda.current_stream(device).synchronize()
 
 
 def largest(context: Context, values: Sequence[float]) -> list[float]:
@@ -72,36 +101,32 @@ def compare_data(context: Context, sketches: Sequence[Tensor]) -> _data_skew.Dat
     return found
 
 
-def given_cluster(context: Context, params: int, link: float) -> Cluster:
-    """Describe a job whose steps take a second, and whose link is given; this sends nothing."""
-    return _cluster(context, _FP32_BYTES * params / link, latency=0.0, on_cpus=False)
-
-
-def measure_cluster(context: Context, device: torch.device, step: float) -> Cluster:
-    """Time the link as all ranks use it together, which takes a few steps' time."""
-    across = context.transport.levels()[-1]
-    on_cpus = device.type == "cpu"
-    if not isinstance(across, PointToPoint):  # stacked workers have no link
-        return _cluster(context, math.inf, 0.0, on_cpus)
+def probe(context: Context, device: torch.device) -> tuple[Link, float]:
+    """Time the link as all ranks use it together. Also return the seconds that this has taken."""
+    across = cast(PointToPoint, context.transport.levels()[-1])
     if not across.waits_on_device:
         device = torch.device("cpu")
+    times = []
 
-    def seconds(size: int, repetitions: int) -> float:
-        return min(_transfer(context, across, size, device) for _ in range(repetitions))
+    def seconds(size: int) -> float:
+        times.append(_transfer(context, across, size, device))
+        return times[-1]
 
-    round_trip = seconds(1, repetitions=3)
-    enough = max(min(max(step / 2, _SHORTEST), _LONGEST), _ROUND_TRIPS * round_trip)
+    empty = min(seconds(1) for _ in range(3))
+    # Unless a sender waits for the receiver's announcement, a message crosses the link only once.
+    latency = empty / 2 if across.announces_receives else empty
+    enough = max(_SECONDS, _ROUND_TRIPS * 2 * latency)
     size = _FIRST_BYTES
     while True:
-        taken = seconds(size, repetitions=1)
+        taken = seconds(size)
         if taken >= enough or size >= _MOST_BYTES:  # a second one tells a slow link from a hiccup
-            taken = min(taken, seconds(size, repetitions=1))
+            taken = min(taken, seconds(size))
         if taken >= enough or size >= _MOST_BYTES:
             break
-        size *= _GROWTH
-    sent = context.job.ranks_per_worker * size
-    bandwidth = sent / max(taken - round_trip, taken / 4)
-    return _cluster(context, rounded(bandwidth), rounded(round_trip / 2), on_cpus)
+        growth = min(_LEAST_GROWTH * enough / taken, _MOST_GROWTH)
+        size = min(math.ceil(growth * size), _MOST_BYTES)
+    bandwidth = context.job.ranks_per_worker * size / max(taken - empty, taken / 4)
+    return Link(rounded(bandwidth), rounded(latency)), sum(times) + 2 * len(times) * empty
 
 
 def _transfer(context: Context, across: PointToPoint, size: int, device: torch.device) -> float:
@@ -114,16 +139,3 @@ def _transfer(context: Context, across: PointToPoint, size: int, device: torch.d
     receives[0, 0].item()  # waits for a GPU
     (slowest,) = largest(context, [time.perf_counter() - begun])
     return slowest
-
-
-def _cluster(context: Context, bandwidth: float, latency: float, on_cpus: bool) -> Cluster:
-    """The bandwidth is what TCP has achieved, so no window limits it further."""
-    return Cluster(
-        nodes=context.transport.size,
-        gpus=context.job.ranks_per_worker,
-        bandwidth=bandwidth,
-        latency=latency,
-        flow=bandwidth,
-        is_sharded=context.shards.size > 1,
-        on_cpus=on_cpus,
-    )

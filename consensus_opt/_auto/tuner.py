@@ -1,299 +1,304 @@
 """Follows the steps of a job with ``auto()``, and holds a survey when one is due.
 
-All ranks have to stop for a survey in the same step. Identical workers ask for it in the header of
-their backward pass. With local steps, it follows from what the headers of the rounds have said.
+All ranks have to stop for a survey in the same step. A rank whose own steps call for one asks for
+it in its next header: that of the backward pass, or that of a round.
 """
 
 from __future__ import annotations
 
 import logging
-import threading
-from collections import deque
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
-from statistics import median_high
+import time
+from collections.abc import Callable
+from dataclasses import replace
 from typing import NamedTuple
 
-from torch import Tensor
-
-from consensus_opt._auto import decisions, optimizers, prices, rule, survey, wording
-from consensus_opt._auto.decisions import Findings
-from consensus_opt._auto.estimates import QUANTIZED_BYTES
-from consensus_opt._auto.pace import Pace
+from consensus_opt._auto import ladder, optimizers, survey, wording
+from consensus_opt._auto.climb import Phase
+from consensus_opt._auto.ladder import FP32_BYTES, Job, Link, Rung
+from consensus_opt._auto.members import Member, Members
+from consensus_opt._auto.window import EXPOSED_STEPS, Timing, Window
 from consensus_opt._log import LOG
+from consensus_opt.backends import memory
 from consensus_opt.methods import Method
-from consensus_opt.methods._auto import MAX_GAP, Auto
-from consensus_opt.methods.method import EXACT_BITS
+from consensus_opt.methods._auto import MAX_GAP, Auto, Decision
+from consensus_opt.methods.description.calls import as_call
 from consensus_opt.methods.motion import rounded
 from consensus_opt.quantized._steps import GradientSteps
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring import _data_skew
+from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.compressors import ONE_BIT
+from consensus_opt.transports.compressors._matrices import Split
 
-_FEWEST_STEPS, _MOST_WAITING = 3, 100
-"""The start ends after so few steps, if they have waited for the time of that many."""
-_NOTICEABLE = 1.5
-"""Set: steps of identical workers that change by this factor lead to a survey."""
+_FEWEST_SKETCHES = 3
+"""After a shorter start, the test of the data is left to the first rounds."""
 _PATIENCE = 40
 """Control has not held the distance if a limit has kept it from sending more in so many steps."""
 _TOO_FAR = 1.5
 """Then it also exceeds its target by this factor."""
 _TOO_FAR_IN_BUDGET: dict[str | None, float] = {"1bit": 3.0, "low_rank": 12.0}
 """Signs have kept the loss with a tolerance of 3. Low-rank runs that kept it reached 4.4."""
-_ABSENCE = 4
-"""An optimizer that has taken no step in so many of another's no longer counts."""
-_RISKS, _KINDS = list(optimizers.RISKS), list(prices.PRICES)
+_MOMENTS = 2
+"""The first step makes the optimizer's state after its peak of memory, so that peak lacks it."""
+_NO_LINK = 1e-9
+"""The link of stacked workers, which share one process."""
+_RISKS, _KINDS = list(optimizers.RISKS), list(ladder.STREAMING_GAPS)
 _IN_JOIN = "the script uses DDP's join(), in which its ranks cannot stop together"
 _IN_GRAPH = "a CUDA graph has captured the exchange of gradients"
 
 
-class _Facts(NamedTuple):
-    """What the tuner knows of one optimizer, from its latest step."""
+class _Findings(NamedTuple):
+    """What a survey has found, alike on all ranks; ``cosine`` is that of the test of the data."""
 
-    params: int
-    kind: str
-    risk: str
-    step: int
-
-
-class _Shared:
-    """What the optimizers that train side by side have in common: one pace, and one choice.
-
-    It holds none of them, because each rank collects its garbage at other times.
-    """
-
-    def __init__(self, settings: object) -> None:
-        self.settings = settings
-        self.pace = Pace()
-        self.steps = 0
-        self.surveys = 0
-        self.choice: Method | None = None
-        self.members: list[_Facts] = []
-        self.sketches: deque[Tensor] = deque(maxlen=_data_skew.STEPS)
-        self._sketch: Tensor | None = None
-        self._have_stepped: set[int] = set()
-
-    def note_step(self, member: int, waited: float, sketch: Tensor | None) -> None:
-        """Count an optimizer's step; a step of the job ends when one of them steps again."""
-        self.pace.add_wait(waited)
-        if sketch is not None:
-            self._sketch = sketch if self._sketch is None else sketch + self._sketch.to(sketch)
-        if member in self._have_stepped or not self.steps:
-            self.steps += 1
-            self.pace.end_step()
-            if self._sketch is not None:
-                self.sketches.append(self._sketch)
-            self._sketch = None
-            self._have_stepped.clear()
-        self._have_stepped.add(member)
-
-
-class _Thread(threading.local):
-    latest: _Shared | None = None
-
-
-_THREAD = _Thread()
-
-
-@dataclass
-class _Signs:
-    """Why the rounds call for a survey; ``links`` has what each of the latest ones has measured."""
-
-    data_differ: bool = False
-    is_too_far: bool = False
-    links: Sequence[float] = ()
+    report: survey.Report
+    job: Job
+    trust: float
+    cosine: float | None
+    is_too_far: bool
 
 
 class Tuner:
-    """The part of ``auto()`` that belongs to one optimizer; make it in the first step.
-
-    Optimizers that begin in the same step, as Muon and AdamW or those of a GAN, share their choice.
-    """
+    """The part of ``auto()`` that belongs to one optimizer; make it in the first step."""
 
     def __init__(self, keeper: Keeper) -> None:
         context = keeper.context
-        settings = context.method.auto, context.transport.size, context.transport.batch
-        shared = _THREAD.latest
-        if shared is None or shared.steps > 1 or shared.settings != settings:
-            shared = _THREAD.latest = _Shared(settings)
-        self._shared = shared
-        self._number = len(shared.members)
+        auto = _auto_of(keeper)
+        settings = auto, context.transport.size, context.transport.batch
+        members = Members.to_join(settings, is_resumed=auto.decision is not None)
         kind, risk = optimizers.examine(context.engine.base_optimizer, context.transport.size)
-        shared.members.append(_Facts(0, kind, risk, shared.steps))
-        self._surveys = shared.surveys  # those whose choice this optimizer has followed
-        self._waited = keeper.monitor.log.waited
-        self._first_clock = keeper.state.clock
+        has_matrices = bool(Split(_parameters(keeper), group=1).batches)
+        self._members = members
+        self._number = len(members.all)
+        members.all.append(Member(kind, risk, has_matrices))
+        self._surveys = members.surveys  # those whose choice this optimizer has followed
+        self._given_link = auto.link or (_NO_LINK if context.transport.batch else None)
         self._has_given_up = False
+
+    @property
+    def rungs(self) -> list[Rung]:
+        """The ladder as of the latest survey."""
+        return self._members.rungs
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the job is past its start, and tries no rung."""
+        return self._members.climb.phase is Phase.WATCH
 
     # ------------------------------------------------------------------ each step
 
     def note_step(self, keeper: Keeper) -> bool:
         """Take note of a step; tell whether :meth:`choose` is due, alike on all ranks."""
-        shared = self._shared
+        members = self._members
         context = keeper.context
-        x = context.participants(keeper.state.moved).x
+        x = _parameters(keeper)
         params = x.numel // context.transport.size if context.transport.batch else x.numel
-        own = shared.members[self._number]
-        if isinstance(keeper, GradientSteps) and keeper.trust_ratio and keeper.trust_ratio.is_found:
-            own = own._replace(risk="trust ratio")
-        shared.members[self._number] = own._replace(params=params, step=shared.steps)
-        waited = keeper.monitor.log.waited - self._waited
-        self._waited += waited
-        sketch = keeper.exchange.sketch if isinstance(keeper, GradientSteps) else None
-        shared.note_step(self._number, waited, None if sketch is None else sketch.take())
-        if self._surveys < shared.surveys:
-            return True
+        own = members.all[self._number]._replace(params=params, step=members.steps)
+        sketch = None
         if isinstance(keeper, GradientSteps):
-            return self._is_granted(keeper)
-        return context.join is None and self._do_rounds_ask(keeper)
+            sketch = None if keeper.exchange.sketch is None else keeper.exchange.sketch.take()
+            has_ratio = keeper.trust_ratio.is_found if keeper.trust_ratio else False
+            own = own._replace(is_examining=has_ratio is None)
+            own = own._replace(risk="trust ratio") if has_ratio else own
+        members.all[self._number] = own
+        members.note_step(self._number, sketch, x.device)
+        if self._surveys < members.surveys:
+            return True
+        return not self._is_stuck(keeper) and self._is_due(keeper)
 
-    def _is_granted(self, keeper: GradientSteps) -> bool:
-        """Pass this rank's request on to the next header, and read the latest one."""
-        checker = keeper.exchange.checker
-        surveys = self._shared.surveys
-        if checker.is_in_join or keeper.exchange.is_captured:
-            if not self._has_given_up:
-                reason = _IN_JOIN if checker.is_in_join else _IN_GRAPH
-                keeper.monitor.log.note_decision(f"auto() keeps its method, because {reason}.")
-            self._has_given_up = True
-            checker.request = 0
+    def _is_due(self, keeper: Keeper) -> bool:
+        members = self._members
+        if members.steps == 1:
+            return not members.surveys
+        has_grown = members.surveyed < len(members.all)
+        if members.steps == 2 and (members.climb.phase is Phase.START or has_grown):
+            return members.surveys < 2  # a header would delay it by a step, which may be dear
+        if isinstance(keeper, GradientSteps):
+            return keeper.exchange.checker.granted > members.surveys
+        is_asked = keeper.monitor.granted > members.surveys
+        return is_asked or _data_differ(keeper) or _is_too_far(keeper)
+
+    def _is_stuck(self, keeper: Keeper) -> bool:
+        """Tell whether the method has to stay. For identical workers, say why once."""
+        if not isinstance(keeper, GradientSteps):
+            return keeper.context.join is not None
+        is_in_join = keeper.exchange.checker.is_in_join
+        if not (is_in_join or keeper.exchange.is_captured):
             return False
-        checker.request = surveys + 1 if self._wants_survey(keeper) else 0
-        checker.is_urgent = not surveys
-        return checker.granted > surveys
+        if not self._has_given_up:
+            reason = _IN_JOIN if is_in_join else _IN_GRAPH
+            keeper.monitor.log.note_decision(f"auto() keeps its method, because {reason}.")
+        self._has_given_up = True
+        return True
 
-    def _wants_survey(self, keeper: GradientSteps) -> bool:
-        auto = _auto_of(keeper)
-        decision = auto.decision
-        pace = self._shared.pace
-        waited = pace.steps_waited
-        if auto.link is not None:
-            waited = pace.steps * auto.link * QUANTIZED_BYTES / 4
-        enough = _FEWEST_STEPS if waited >= _MOST_WAITING else _data_skew.STEPS
-        if decision is None or not self._shared.surveys:
-            return pace.steps >= enough
-        has_to_see_data = decision.risk == "unseen" and keeper.exchange.sketch is not None
-        if has_to_see_data and pace.steps >= enough * 2**decision.checks:
-            return True
-        change = pace.change if auto.link is None else 1.0
-        return decisions.is_worth_a_survey(decision, pace.steps, change, _NOTICEABLE)
-
-    def _do_rounds_ask(self, keeper: Keeper) -> bool:
-        auto = _auto_of(keeper)
-        assert auto.decision is not None
-        clock = keeper.state.clock
-        signs = self._signs(keeper)
-        is_resumed = not self._shared.surveys and clock >= self._first_clock + _data_skew.STEPS
-        if is_resumed or signs.data_differ or signs.is_too_far:
-            return True
-        change = decisions.lasting_change(auto.decision, signs.links)
-        steps = clock - auto.decision.checked_at
-        return decisions.is_worth_a_survey(auto.decision, steps, change, decisions.SEVERALFOLD)
-
-    def _signs(self, keeper: Keeper) -> _Signs:
-        """Read what the headers of the rounds have said; risks that the user accepts are none."""
-        auto = _auto_of(keeper)
-        steering = keeper.state.steering
-        reading = keeper.monitor.reading
-        control = keeper.context.method.steering
-        if reading is None or control is None:
-            return _Signs()
-        limit = _TOO_FAR
-        if control.max_bytes is not None:
-            limit = _TOO_FAR_IN_BUDGET[keeper.context.method.compress]
-            limit *= max(1.0, auto.max_gap / MAX_GAP)
-        is_limited = steering.limited >= _PATIENCE and not decisions.allows(auto, "distance")
-        data_differ = keeper.monitor.data_skew.is_found
-        link = steering.link
-        rates = link.rates if link.is_known else ()
-        return _Signs(
-            data_differ=data_differ and not decisions.allows(auto, "data"),
-            is_too_far=is_limited and reading.distance > limit * (steering.target or 0.0),
-            links=[rounded(4 * reading.values / rate / link.step) for rate in rates],
-        )
+    def prepare_step(self, keeper: Keeper) -> None:
+        """Set up the coming step; call it after a step, and after the change that follows it."""
+        members = self._members
+        is_timing = self._given_link is None and not self.is_settled
+        if self._is_stuck(keeper):
+            return
+        if is_timing and members.steps - members.window_start < EXPOSED_STEPS:
+            keeper.expose()
+        if members.stopwatch.running is None:
+            members.stopwatch.start(members.steps, _parameters(keeper).device)
+        window = members.window if self._given_link is None else Window()
+        is_wanted = members.climb.calls_for_survey(members.steps, window)
+        request = members.surveys + 1 if is_wanted else 0
+        if isinstance(keeper, GradientSteps):
+            keeper.exchange.checker.request = request
+            keeper.exchange.checker.is_urgent = not self.is_settled
+        else:
+            keeper.context.diagnostics.request = request
 
     # ------------------------------------------------------------------ a survey
 
     def choose(
         self, keeper: Keeper, can_stream: Callable[[], bool], has_skipped: bool
     ) -> Method | None:
-        """Return the method with which to go on, or None if the survey has to wait; collective."""
-        shared = self._shared
-        if self._surveys == shared.surveys:
-            findings = self._survey(keeper, can_stream(), has_skipped)
-            if findings is None:
-                return None
-            shared.choice = self._decide(keeper, findings)
-            shared.surveys += 1
-            shared.pace = Pace(shared.pace.step)
-            shared.sketches.clear()
-        self._surveys = shared.surveys
-        return shared.choice
+        """Return the method with which to go on, or None if there is no choice yet; collective."""
+        members = self._members
+        if self._surveys == members.surveys:
+            keeper.drain()
+            with keeper.context.guard.hold():
+                agreed = keeper.checks.before_call(Call.ASK)
+                if agreed.ended:  # some ranks are in hvd.join()
+                    return None
+                findings = self._survey(keeper, can_stream(), has_skipped)
+                if findings is None:
+                    return None
+                self._decide(keeper, findings)
+            members.surveys += 1
+            members.surveyed = len(members.all)
+        self._surveys = members.surveys
+        return members.choice
 
-    def _survey(self, keeper: Keeper, can_stream: bool, has_skipped: bool) -> Findings | None:
-        keeper.drain()
-        with keeper.context.guard.hold():
-            agreed = keeper.checks.before_call(Call.ASK)
-            if agreed.ended:  # some ranks are in hvd.join()
-                return None
-            context = keeper.context
-            own = self._report(can_stream, has_skipped)
-            report = survey.Report(*survey.largest(context, own))
-            if report.has_skipped:
-                return None
-            params = int(report.params) * context.shards.size
-            link = _auto_of(keeper).link
-            step = rounded(report.step) if link is None else 1.0
-            if link is None:
-                device = context.participants(keeper.state.moved).x.device
-                cluster = survey.measure_cluster(context, device, step)
+    def _survey(self, keeper: Keeper, can_stream: bool, has_skipped: bool) -> _Findings | None:
+        context = keeper.context
+        own = self._report(keeper, can_stream, has_skipped)
+        report = survey.Report(*survey.largest(context, own))
+        if report.has_skipped:
+            return None
+        self._members.steps = int(report.steps)
+        data = keeper.monitor.data_skew
+        data_differ = _data_differ(keeper)
+        if isinstance(keeper, GradientSteps) and keeper.exchange.sketch is not None:
+            data = survey.compare_data(context, self._members.sketches)
+            data_differ = data.steps >= _FEWEST_SKETCHES and data.cosine > _data_skew.THRESHOLD
+        room = -report.minus_room
+        auto = _auto_of(keeper)
+        before = auto.decision or Decision(0)
+        risks = [_RISKS[int(report.risk)], before.risk, "data" * data_differ]
+        risks.append("memory" * (room < ladder.COPIES[ONE_BIT]))
+        trust = before.trust
+        is_too_far = _is_too_far(keeper)
+        if is_too_far:
+            present = _rung_of(keeper, self.rungs)
+            if present.is_loose:
+                trust = rounded(min(trust, present.gap / auto.max_gap) / 2)
             else:
-                cluster = survey.given_cluster(context, params, link)
-            data = keeper.monitor.data_skew
-            if not keeper.has_local_steps:
-                data = survey.compare_data(context, self._shared.sketches)
-                is_quantized = context.method.gradient_bits != EXACT_BITS
-                step = rounded(cluster.bare_step(params, step, is_quantized))
-        signs = self._signs(keeper) if keeper.has_local_steps else _Signs()
-        risk = optimizers.worst(_RISKS[int(report.risk)], _risk_in(data, keeper.has_local_steps))
-        workload = rule.Workload(params, step, _KINDS[int(report.kind)], risk)
-        cosine = data.cosine if data.steps >= _FEWEST_STEPS else None
-        watched_link = median_high(signs.links) if signs.links else None
-        return Findings(agreed.clock, cluster, workload, cosine, signs.is_too_far, watched_link)
+                risks.append("overlap" if present.name == ladder.OVERLAP else "distance")
+        job = Job(
+            params=int(report.params) * context.shards.size,
+            workers=context.transport.size,
+            kind=_KINDS[int(report.kind)],
+            risk=optimizers.worst(*risks),
+            has_matrices=not report.lacks_matrices,
+            room=room,
+        )
+        cosine = data.cosine if data.steps >= _FEWEST_SKETCHES else None
+        return _Findings(report, job, trust, cosine, is_too_far)
 
-    def _report(self, can_stream: bool, has_skipped: bool) -> survey.Report:
-        shared = self._shared
-        members = [each for each in shared.members if shared.steps - each.step <= _ABSENCE]
-        risks = [*(each.risk for each in members), "" if can_stream else "route"]
+    def _report(self, keeper: Keeper, can_stream: bool, has_skipped: bool) -> survey.Report:
+        members = self._members
+        active = members.active
+        device = _parameters(keeper).device
+        survey.wait_for(device)
+        members.window.add(members.stopwatch.take())
+        members.stopwatch.running = None  # no step includes a survey
+        timing = members.window.timing()
+        seconds, computed, messages = timing or Timing(0.0, 0.0, 0.0)
+        params = sum(each.params for each in active)
+        held = ladder.COPIES[keeper.context.method.compress]
+        if isinstance(keeper, GradientSteps) and keeper.exchange.sketch is not None:
+            held = 1 / keeper.context.ranks_per_node  # the residuals
+        members.copies = max(members.copies, held)
+        spare = memory.free_bytes(device) / (FP32_BYTES * max(1, params))
+        spare -= _MOMENTS * (members.steps == 1)
+        risks = [*(each.risk for each in active), "" if can_stream else "route"]
         return survey.Report(
-            step=shared.pace.step,
-            params=sum(each.params for each in members),
-            kind=max(_KINDS.index(each.kind) for each in members),
+            steps=members.steps,
+            params=params,
+            kind=max(_KINDS.index(each.kind) for each in active),
             risk=_RISKS.index(optimizers.worst(*risks)),
-            has_skipped=has_skipped or not shared.pace.step,
+            is_examining=any(each.is_examining for each in active),
+            lacks_matrices=not all(each.has_matrices for each in active),
+            minus_room=-members.copies - max(0.0, spare),
+            has_skipped=has_skipped,
+            sent=keeper.monitor.log.bytes_sent * keeper.context.job.ranks_per_worker,
+            elapsed=time.perf_counter() - keeper.monitor.began,
+            is_untimed=timing is None,
+            seconds=seconds,
+            computed=computed,
+            minus_messages=-messages,
         )
 
-    def _decide(self, keeper: Keeper, findings: Findings) -> Method:
-        """Return the method after a survey, and say why."""
-        present = keeper.context.method
-        auto = _auto_of(keeper)
-        outcome = decisions.after_survey(auto, findings)
-        method = present
-        log = keeper.monitor.log
-        if outcome.is_new:
-            best = outcome.verdict.best
-            method, call = rule.call_of(best, None if auto.link is None else best.budget)
-            line = wording.line(auto, findings, outcome, call)
-            log.note_decision(line, f"{call} at step {findings.clock}")
+    def _decide(self, keeper: Keeper, findings: _Findings) -> None:
+        """Make the members' choice, unless the start goes on."""
+        members = self._members
+        max_gap = _auto_of(keeper).max_gap
+        job = findings.job
+        link = self._given_link
+        carried = None if link is None else FP32_BYTES * job.params / link  # bytes in a step
+        members.rungs = ladder.rungs(job, max_gap, findings.trust, carried)
+        present = _rung_of(keeper, members.rungs)
+        climb = members.climb
+        seen = findings.report.seen
+        if carried is not None:
+            chosen = climb.advance_untimed(members.rungs, seen, Link(carried))
         else:
-            call = rule.EXACT if present.gradient_bits == EXACT_BITS else outcome.decision.name
-            line = wording.line(auto, findings, outcome, call)
-            if not self._shared.surveys:  # the check after a resume
+            if climb.needs_probe(present, seen.timing):
+                probed, seconds = survey.probe(keeper.context, _parameters(keeper).device)
+                climb.note_probe(seen.step, probed, seconds)
+            chosen = climb.advance(members.rungs, present, seen)
+        if chosen is None:
+            return
+        members.window = Window()
+        members.window_start = members.steps
+        members.sketches.clear()
+        members.choice = self._announce(keeper, findings, present, chosen)
+
+    def _announce(self, keeper: Keeper, findings: _Findings, present: Rung, chosen: Rung) -> Method:
+        """Return the method of the chosen rung with its decision, and say why."""
+        members = self._members
+        auto = _auto_of(keeper)
+        clock = keeper.state.clock
+        job = findings.job
+        facts = f"is given link {auto.link or 0:g}"
+        if self._given_link is None:
+            facts = wording.measured(members.climb, members.steps, job.params, present)
+        line = f"At step {clock}, auto() {facts}{wording.of_data(findings.cosine, job.risk)}."
+        call = as_call(chosen.method)
+        log = keeper.monitor.log
+        decision = auto.decision
+        if decision is None or chosen != present:
+            decision = Decision(clock)
+            too_far = "Control has not held the consensus distance." * findings.is_too_far
+            choice = f"It chooses --method '{call}'{'' if self.is_settled else ', and times it'}."
+            risk = wording.of_risk(job.risk, auto.max_gap) * (chosen.name != ladder.EXACT)
+            line = " ".join(filter(None, [line, too_far, choice, risk]))
+            log.note_decision(line, f"{call} at step {clock}")
+            members.is_announced = self.is_settled
+        else:
+            line += f" It keeps --method '{call}', which it chose at step {decision.step}."
+            if self.is_settled and not members.is_announced:
                 log.note_decision(line)
+                members.is_announced = True
             elif keeper.context.is_rank_0:
                 LOG.log(logging.DEBUG, "consensus_opt: %s", line)
-        settings = replace(auto, decision=outcome.decision)
-        return replace(method, auto=settings, check_identical=present.check_identical)
+        lasting = job.risk if job.risk in optimizers.LASTING else (auto.decision or decision).risk
+        settings = replace(auto, decision=replace(decision, trust=findings.trust, risk=lasting))
+        check_identical = keeper.context.method.check_identical
+        return replace(chosen.method, auto=settings, check_identical=check_identical)
 
 
 def _auto_of(keeper: Keeper) -> Auto:
@@ -302,9 +307,35 @@ def _auto_of(keeper: Keeper) -> Auto:
     return auto
 
 
-def _risk_in(data: _data_skew.DataSkew, has_local_steps: bool) -> str:
-    if has_local_steps:
-        return "data" if data.is_found else ""
-    if data.steps < _FEWEST_STEPS:
-        return "unseen"
-    return "data" if data.cosine > _data_skew.THRESHOLD else ""
+def _parameters(keeper: Keeper) -> Buckets:
+    return keeper.context.participants(keeper.state.moved).x
+
+
+def _rung_of(keeper: Keeper, rungs: list[Rung]) -> Rung:
+    """Return the rung of the present method, which may no longer be on the ladder."""
+    method = replace(keeper.context.method, auto=None, check_identical=True)
+    former = Rung("the former method", method, size=0.0)
+    return next((rung for rung in rungs if rung.method == method), former)
+
+
+def _accepts(keeper: Keeper, risk: str) -> bool:
+    return optimizers.RISKS[risk].gap <= _auto_of(keeper).max_gap
+
+
+def _data_differ(keeper: Keeper) -> bool:
+    """Tell whether the rounds show that, unless the user accepts it."""
+    return keeper.monitor.data_skew.is_certain and not _accepts(keeper, "data")
+
+
+def _is_too_far(keeper: Keeper) -> bool:
+    """Tell whether control has not held the consensus distance, unless the user accepts that."""
+    steering = keeper.state.steering
+    reading = keeper.monitor.reading
+    control = keeper.context.method.steering
+    if reading is None or control is None or _accepts(keeper, "distance"):
+        return False
+    limit = _TOO_FAR
+    if control.max_bytes is not None:
+        limit = _TOO_FAR_IN_BUDGET[keeper.context.method.compress]
+        limit *= max(1.0, _auto_of(keeper).max_gap / MAX_GAP)
+    return steering.limited >= _PATIENCE and reading.distance > limit * (steering.target or 0.0)

@@ -7,6 +7,7 @@ bucket arrives, our hook chooses how to average over all ranks.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from inspect import signature
@@ -58,12 +59,14 @@ class PrefixedHook(DDPHook):
 
     Attributes:
         have_met: Whether the construction of the DDP has synchronized the ranks.
+        began: The host's time at the end of that construction.
         is_adopted: Whether its setting is that of a hidden optimizer.
     """
 
     def __init__(self, wrappers: Wrappers, ddp: DDP, have_met: bool) -> None:
         super().__init__(ddp)
         self.have_met = have_met
+        self.began = time.perf_counter()
         self.is_adopted = False
         self._has_request = False
         self._wrappers = wrappers

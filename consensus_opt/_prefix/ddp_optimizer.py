@@ -106,6 +106,10 @@ class _Route(Route):
         elif hook.worker_ranks is None:
             hook.within_worker(self._group)
 
+    def settle(self) -> None:
+        for hook in filter(lambda each: each.ddp() and not each.obstacle, self.hooks):
+            hook.connect_worker()
+
     def broadcasts_buffers(self) -> bool:
         settings = (each.scripts_settings for each in self.hooks)
         return any(each.get("broadcast_buffers") for each in settings)
@@ -157,6 +161,7 @@ class _OptimizerOfDDP(HiddenOptimizer):
         engine = _Engine(optimizer, wrappers, workers.group if workers else None)
         method = job.given_method
         super().__init__(job, optimizer, method, model=model, transport=transport, engine=engine)
+        self.workers.monitor.began = min(each.began for each in found)
         self._wrappers = wrappers
         self._constructions = wrappers.constructions
         self._route = cast(_Route, self.workers.route)

@@ -202,6 +202,8 @@ class DDPRoute(Route):
 
     def settle(self) -> None:
         self._without_ddp.settle()
+        for hook in self._hooks() if self._is_changed else ():
+            hook.connect_worker()
 
     def no_sync(self) -> AbstractContextManager[Any]:
         return self._without_ddp.no_sync()

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary, ref
 
+import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
@@ -96,6 +97,18 @@ class DDPHook:
         """
         self._across = self._claims.update(parameters, (average, ranks))
         self._apply()
+
+    def connect_worker(self) -> None:
+        """Let NCCL connect the worker's ranks now, and not at a step's peak of memory; collective.
+
+        NCCL allocates its buffers in its first call, and cannot use the memory that torch caches.
+        """
+        if not self.is_routed or self._worker_group is None:
+            return
+        device = self.ddp()._module_parameters[0].device
+        if device.type == "cuda":
+            torch.cuda.empty_cache()
+            dist.all_reduce(torch.zeros(1, device=device), group=self._worker_group)
 
     def end_first_step(self) -> bool:
         """End the step after ``across_workers``; tell whether its buckets have arrived here."""

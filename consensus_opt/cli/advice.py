@@ -1,14 +1,16 @@
-"""What ``plan`` prints: the estimates, one recommendation, and its code."""
+"""What ``plan`` prints: a bound on each method's step, one recommendation, and its code."""
 
 from __future__ import annotations
 
 import json
+import math
 import shlex
 from textwrap import fill, indent
+from typing import NamedTuple
 
-from consensus_opt._auto import estimates, optimizers, prices, rule, wording
-from consensus_opt._auto.estimates import QUANTIZED, Cluster
-from consensus_opt._auto.option import Option
+from consensus_opt._auto import ladder, optimizers, wording
+from consensus_opt._auto.ladder import BACKWARD, FP32_BYTES, SIGN_BYTES, Job, Rung
+from consensus_opt.cli.cluster import LONG, Cluster
 from consensus_opt.cli.units import scaled
 from consensus_opt.methods._auto import MAX_GAP
 
@@ -30,8 +32,26 @@ _SCRIPT_CHANGES = {
     "horovod": "Leave out compression=.",
     "mpi": "Remove your own all-reduce of gradients.",
 }
-_TWO_BITS_KINDS = "Adam", "SGD"
-"""With these optimizers, 2 bits ended close to the baseline's loss."""
+_WORTH_IT = 0.9
+"""A change of the script is advised only if a step may then take less than this fraction."""
+_SLOW_START = 8
+"""About so many round trips pass until TCP's window has grown to a few megabytes."""
+_BOUNDS = (
+    "These are bounds, and no predictions: the bytes divided by the bandwidth, as if they "
+    "overlapped with all computation that allows it, and as if compressing them took no time. They "
+    "count one exchange in each step. With --method auto, or auto(), a job tries these methods, "
+    "and keeps the fastest. Compare the loss of your own model in a short run."
+)
+
+
+class Row(NamedTuple):
+    """A way to train: a step's bytes, their seconds on the link, and the least that it takes."""
+
+    name: str
+    size: float
+    sending: float
+    bound: float
+    rung: Rung | None = None  # the baseline has none
 
 
 def one_node(cluster: Cluster) -> str:
@@ -42,7 +62,7 @@ def one_node(cluster: Cluster) -> str:
 
 def kind_of(optimizer: str) -> str:
     """Return the measured optimizer nearest to this name; raise ``ValueError`` if there is none."""
-    if (kind := prices.KINDS.get(optimizer.lower())) is None:
+    if (kind := optimizers.KINDS.get(optimizer.lower())) is None:
         raise ValueError(
             f"--optimizer is {optimizer!r}, which is not known; write adam for Adam and its "
             "relatives, sgd for SGD with or without momentum, or muon for any other optimizer that "
@@ -52,120 +72,92 @@ def kind_of(optimizer: str) -> str:
 
 
 def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = None) -> str:
-    """Compare the training options on a cluster, and show the code for the best."""
+    """Compare the ways to train on a cluster, and show the code for the best."""
     if cluster.nodes == 1:
         return one_node(cluster)
-    kind = kind_of(optimizer or "adam")
-    left_out = _left_out(cluster, (optimizer or "adam").lower())
-    risk = optimizers.risk_by_name((optimizer or "adam").lower(), cluster.nodes)
-    workload = rule.Workload(params, step, kind, risk)
-    verdict = rule.decide(cluster, workload, MAX_GAP, lambda each: _method(each) not in left_out)
-    found, best = verdict.options, verdict.best
-    seconds = cluster.all_reduce(4 * params)
+    name = (optimizer or "adam").lower()
+    job = Job(params, cluster.nodes, kind_of(name), optimizers.risk_by_name(name, cluster.nodes))
+    refusal = _refusal(cluster, name)
+    rungs = [rung for rung in ladder.rungs(job)[1:] if rung.streams or not refusal]
+    if job.sends(SIGN_BYTES) / cluster.link.bandwidth <= step:  # no budget is needed
+        rungs = [rung for rung in rungs if not rung.is_loose]
+    baselines = _baselines(cluster, job, step)
+    ours = {rung: _row(rung, cluster, step) for rung in rungs}
+    choices = [*baselines, ours[ladder.by_bounds(rungs, step, cluster.link)]] if ours else baselines
+    fastest = min(row.bound for row in choices)
+    best = next(row for row in choices if _WORTH_IT * row.bound <= fastest)
+    seconds = cluster.all_reduce(FP32_BYTES * params)
     cost = f"Averaging fp32 gradients takes {scaled(seconds, 's')}, or {seconds / step:.2f} steps."
-    code = "" if best is found[0] else _FP16.get(_library(cluster), "")
-    notes = [f"{method}() is left out: {reason}." for method, reason in left_out.items()]
-    has_streaming = any(option.tolerance for option in found)
-    optimizer_note = _for_optimizer(optimizer, kind) if has_streaming else ""
-    if best.tolerance is not None:
-        code = _code(cluster, best)
-        loss = _loss(best, can_quantize="quantized_gradients" not in left_out)
-        notes.append(f"{optimizer_note} {loss}")
-        notes.append(_round_trip(cluster, step))
-        notes.append(_setup(cluster, best))
-        notes.append(_tuned_streaming(cluster, params, best))
-    elif best.name == QUANTIZED:
-        code = _code(cluster, best)
-        notes.append(_accuracy_first(found, best))
-        notes.append(f"{optimizer_note} {_identical(cluster)}".strip())
-        notes.append(_setup(cluster, best))
-    else:
-        notes.append(_accuracy_first(found, best))
-        notes.append(optimizer_note)
-    if not left_out:
-        notes.append(_by_itself(verdict, risk))
-    if kind in _TWO_BITS_KINDS and not left_out:
-        notes.append(_two_bits(cluster, params, step))
-    notes.append(long_link(cluster, params, step))
-    notes.append(_source(cluster, params, step, found))
+    code = "" if best is baselines[0] else _FP16.get(_library(cluster), "")
+    notes = [f"quantized_gradients() is left out: {refusal}." if refusal else ""]
+    if best.rung is not None:
+        code = _code(cluster, best.name, best.rung)
+        if best.rung.streams:
+            notes.append(_loss(best.rung, optimizer, job.kind, can_quantize=not refusal))
+            notes.append(_mean_model(seconds))
+        else:
+            notes.append(_identical(cluster))
+        notes.append(_setup(cluster, best.rung))
+    notes.append(wording.of_risk(job.risk, MAX_GAP))
+    notes += [_round_trip(cluster, step), long_link(cluster, step), _BOUNDS]
     filled = (fill(note, 80, break_on_hyphens=False) for note in notes)
-    recommendation = _verdict(found[0], best)
-    prefix = _prefix(cluster, best, (optimizer or "adam").lower())
-    parts = cost, _table(found), recommendation, prefix, indent(code, "    "), *filled
+    table = _table([*baselines, *ours.values()])
+    verdict = _verdict(baselines[0], best)
+    parts = cost, table, verdict, _prefix(cluster, best, name), indent(code, "    "), *filled
     return "\n\n".join(filter(None, parts))
+
+
+def _baselines(cluster: Cluster, job: Job, step: float) -> list[Row]:
+    """Return the all-reduce that the user runs today, in fp32 and, if it has that, in fp16.
+
+    ZeRO also all-gathers the new parameters, which takes half as long as their all-reduce. By
+    default DeepSpeed overlaps nothing, and neither does MPI.
+    """
+    gathered = FP32_BYTES / 2 if cluster.is_sharded and cluster.engine == "deepspeed" else 0
+    hidden = 0.0 if cluster.engine in ("deepspeed", "mpi") else BACKWARD * step
+    widths = {cluster.baseline_name: FP32_BYTES + gathered}
+    if cluster.has_fp16:
+        widths[f"{cluster.baseline_name}, fp16 gradients"] = FP32_BYTES / 2 + gathered
+    rows = []
+    for name, width in widths.items():
+        sending = cluster.all_reduce(width * job.params) + cluster.cycle + cluster.slow_start
+        rows.append(Row(name, job.sends(width), sending, step + max(0.0, sending - hidden)))
+    return rows
+
+
+def _row(rung: Rung, cluster: Cluster, step: float) -> Row:
+    arguments = ", ".join(f"{name}={json.dumps(value)}" for name, value in rung.arguments)
+    call = f"{rung.method.name}({arguments})"
+    return Row(call, rung.size, rung.sending(cluster.link), rung.bound(step, cluster.link), rung)
 
 
 def _library(cluster: Cluster) -> str:
     return "fsdp" if cluster.is_sharded and cluster.engine == "torch" else cluster.engine
 
 
-def _method(option: Option) -> str:
-    """Return the name of this package's method; it is empty for the baseline."""
-    return option.name.partition("(")[0] if option.tolerance or option.name == QUANTIZED else ""
-
-
-def _left_out(cluster: Cluster, optimizer: str) -> dict[str, str]:
-    """Return the methods that this job refuses or trains badly with, each with the reason."""
-    reasons = {}
+def _refusal(cluster: Cluster, optimizer: str) -> str:
+    """Return why this job cannot have quantized gradients; empty if it can."""
     if cluster.is_elastic:
-        reasons["quantized_gradients"] = "it needs the same ranks in every step"
-    elif cluster.offloads:
-        reasons["quantized_gradients"] = "it refuses an offloaded optimizer"
-    elif optimizer == "muon" and cluster.is_sharded and cluster.engine == "deepspeed":
-        reasons["quantized_gradients"] = "it refuses Muon under ZeRO"
-    if optimizer == "lars":
-        reasons["controlled_streaming"] = "with LARS it ended far below the baseline's accuracy"
-    return reasons
+        return "it needs the same ranks in every step"
+    if cluster.offloads:
+        return "it refuses an offloaded optimizer"
+    if optimizer == "muon" and cluster.is_sharded and cluster.engine == "deepspeed":
+        return "it refuses Muon under ZeRO"
+    return ""
 
 
-def _verdict(baseline: Option, best: Option) -> str:
+def _verdict(baseline: Row, best: Row) -> str:
     stay = f"Stay with {baseline.name}"
     if best is baseline:
         return f"{stay}: nothing that keeps its accuracy saves a tenth of its time."
-    action = f"Use {best.name}" if _method(best) else f"{stay}, and send gradients in fp16"
-    return f"{action}: the same loss in about {best.time / baseline.time:.0%} of the time."
+    action = f"Use {best.name}" if best.rung else f"{stay}, and send gradients in fp16"
+    return f"{action}: by these bounds, a step takes {best.bound / baseline.bound:.0%} of the time."
 
 
-def _accuracy_first(found: list[Option], best: Option) -> str:
-    fastest = min((each for each in found if each.counted_gap <= MAX_GAP), key=lambda o: o.time)
-    if fastest.tolerance is None or fastest.time > 0.99 * best.time:
-        return ""
+def _mean_model(seconds: float) -> str:
     return (
-        f"Accuracy comes first: {fastest.name} can end at a higher loss, and its lead is too small "
-        "to make up for that."
-    )
-
-
-def _by_itself(verdict: rule.Verdict, risk: str) -> str:
-    text = "With --method auto, or auto(), a job measures all this, and chooses by the same rule."
-    return f"{text} {wording.price_of_accuracy(verdict, risk)}".strip()
-
-
-def _two_bits(cluster: Cluster, params: int, step: float) -> str:
-    """Mention 2 bits if their step is clearly shorter. Few tasks have tested their loss."""
-    seconds = cluster.quantized(params, step, bits=2)
-    saved = cluster.quantized(params, step) - seconds
-    if saved < (prices.CLEAR - 1) * seconds:
-        return ""
-    return (
-        f"With bits=2, a step of quantized gradients takes about {scaled(saved, 's')} less. That "
-        "can raise the loss, so compare it with that of 4 bits first."
-    )
-
-
-def _tuned_streaming(cluster: Cluster, params: int, best: Option) -> str:
-    """Name the arguments with which streaming was fastest in ``benchmarks.real_size``."""
-    seconds = scaled(cluster.all_reduce(4 * params), "s")
-    mean = (
-        f"Sending the mean model takes {seconds} for each evaluation, and about a seventh of that "
-        "with exact_mean=False."
-    )
-    # With more nodes, the higher loss cancelled the gain of steps that never block.
-    if cluster.nodes > 2 or best.is_low_rank or best.never_blocks:
-        return mean
-    return (
-        f"{mean} With max_exchanges=0, no step blocks. On two nodes that kept the loss of our "
-        "three largest benchmarks, but check it on your model."
+        f"Sending the mean model takes {scaled(seconds, 's')} for each evaluation, and about a "
+        "seventh of that with exact_mean=False."
     )
 
 
@@ -181,73 +173,63 @@ def _identical(cluster: Cluster) -> str:
     return f"{text} If your job is elastic, ask again with --elastic{offload}."
 
 
-def _for_optimizer(optimizer: str | None, kind: str) -> str:
-    if optimizer is None:
-        return f"The estimates are for {kind}. Name another with --optimizer, such as sgd or muon."
-    if optimizer.lower() == kind.lower():
-        return f"The estimates are for {kind}."
-    return f"The estimates are for {kind}, the nearest to {optimizer} that we measured."
-
-
-def _loss(best: Option, can_quantize: bool) -> str:
-    if best.steps < 1.005:
-        return "In our benchmarks this method reached the baseline's loss."
-    loses_accuracy = best.points >= 0.05
-    points = f", and {best.points:.1f} points below its accuracy" if loses_accuracy else ""
-    safer = f" If you cannot risk that, use {QUANTIZED}." if loses_accuracy and can_quantize else ""
-    return (
-        f"In our benchmarks this method ended up to {best.gap:.3f} above the baseline's "
-        f"loss{points}, which corresponds to about {best.steps - 1:.0%} more steps.{safer}"
-    )
+def _loss(best: Rung, optimizer: str | None, kind: str, can_quantize: bool) -> str:
+    text = f"With {kind}, this method ended up to {best.gap:g} above the baseline's loss in our"
+    text += " benchmarks, which have small models and at most 32 workers."
+    if kind == "SGD":
+        text += " One run lost 1.7 points of accuracy."
+        text += " If you cannot risk that, use quantized_gradients()." * can_quantize
+    if best.method.compress == "low_rank":
+        text += " If most of your matrices have a side below 32, as in LoRA, take the row above."
+    return text + " Name another optimizer with --optimizer, such as sgd or muon." * (not optimizer)
 
 
 def _round_trip(cluster: Cluster, step: float) -> str:
-    if (least := cluster.overlapped(0, 0)) <= step:
+    if cluster.round_trips <= step:
         return ""
     return (
         f"With a round trip of {scaled(2 * cluster.latency, 's')}, each step takes at least "
-        f"{scaled(least, 's')}, whatever delay= is. Larger batches or gradient accumulation make "
-        "use of that time."
+        f"{scaled(cluster.round_trips, 's')}, whatever delay= is. Larger batches or gradient "
+        f"accumulation make use of that time. So does round_trip="
+        f"{math.ceil(cluster.round_trips / step)} of controlled_streaming(), at a higher loss."
     )
 
 
-def long_link(cluster: Cluster, params: int, step: float) -> str:
+def long_link(cluster: Cluster, step: float) -> str:
     """Say what TCP may cost on a link that ``check`` has not measured."""
-    if cluster.flow is not None or cluster.latency < estimates.LONG:
+    if cluster.flow is not None or cluster.latency < LONG:
         return ""
     notes = []
     if cluster.rate(cluster.gpus) < cluster.bandwidth:
         flow = scaled(8 * cluster.rate(1), "bit/s")
         notes += [f"With Linux's default buffers, one TCP flow carries only {flow} on this link."]
-    if not cluster.slow_start and cluster.ramp(params) > (1 - prices.WORTH_IT) * step:
+    if not cluster.slow_start and _SLOW_START * 2 * cluster.latency > (1 - _WORTH_IT) * step:
         notes += [
-            "The estimates assume net.ipv4.tcp_slow_start_after_idle=0; with Linux's default, "
+            "The bounds assume net.ipv4.tcp_slow_start_after_idle=0; with Linux's default, "
             "TCP starts slowly in each round."
         ]
     measure = "consensus-opt check measures that, and prints the settings that help."
-    return fill(" ".join([*notes, measure]), 80, break_on_hyphens=False) if notes else ""
+    return " ".join([*notes, measure]) if notes else ""
 
 
-def _table(found: list[Option]) -> str:
-    rows = [("estimates", "a step", "steps needed", "time", "loss")]
-    for option in found:
-        ratios = f"{option.steps:.0%}", f"{option.time / found[0].time:.0%}"
-        loss = f"{option.gap:+.3f}" if option.tolerance else ""
-        rows += [(option.name, scaled(option.seconds, "s"), *ratios, loss)]
-    width = max(len(option.name) for option in found)
-    return "\n".join(f"{a:<{width}}{b:>10}{c:>14}{d:>7}{e:>9}".rstrip() for a, b, c, d, e in rows)
+def _table(rows: list[Row]) -> str:
+    cells = [("a step", "sends", "which takes", "lasts at least")]
+    for name, size, sending, bound, _ in rows:
+        cells += [(name, scaled(size, "B"), scaled(sending, "s"), scaled(bound, "s"))]
+    width = max(len(row.name) for row in rows)
+    return "\n".join(f"{a:<{width}}{b:>10}{c:>13}{d:>16}" for a, b, c, d in cells)
 
 
-def _prefix(cluster: Cluster, best: Option, optimizer: str) -> str:
+def _prefix(cluster: Cluster, best: Row, optimizer: str) -> str:
     """Show the command that needs no edit. It is not indented, so programs do not take it for code.
 
     The prefix serves neither elastic jobs, nor scripts that call MPI themselves.
     """
-    if not _method(best) or cluster.is_elastic or cluster.engine == "mpi":
+    if best.rung is None or cluster.is_elastic or cluster.engine == "mpi":
         return ""
     options = f"--method {shlex.quote(best.name.removesuffix('()'))}"
     if _library(cluster) == "fsdp":
-        if best.tolerance and optimizer in ("muon", "shampoo", "soap"):
+        if best.rung.streams and optimizer in ("muon", "shampoo", "soap"):
             return ""  # these may split an update among the replicas
         options += f" --replica-size {cluster.gpus}"
     return (
@@ -257,32 +239,32 @@ def _prefix(cluster: Cluster, best: Option, optimizer: str) -> str:
     )
 
 
-def _code(cluster: Cluster, best: Option) -> str:
+def _code(cluster: Cluster, call: str, best: Rung) -> str:
     """Return the code, with each statement on one line: programs pick the lines out."""
-    method = _method(best)
+    method = best.method.name
     if cluster.engine == "deepspeed":
-        block = {"method": method, **best.arguments, "replica_size": "node"}
+        block = {"method": method, **dict(best.arguments), "replica_size": "node"}
         return f'"consensus": {json.dumps(block)}'
     if cluster.is_sharded:
         return (
             f"from consensus_opt import {method}\n"
             "from consensus_opt.integrations import fsdp\n"
-            f"optimizer = fsdp.consensus(model, optimizer, {best.name}, mesh)"
+            f"optimizer = fsdp.consensus(model, optimizer, {call}, mesh)"
         )
     options = "model=model" + ', replica_size="node"' * (cluster.gpus > 1)
     if cluster.engine == "horovod":
         return (
             "import consensus_opt.integrations.horovod as hvd\n"
             f"from consensus_opt import {method}\n"
-            f"optimizer = hvd.DistributedOptimizer(optimizer, method={best.name}, {options})"
+            f"optimizer = hvd.DistributedOptimizer(optimizer, method={call}, {options})"
         )
     return (
         f"from consensus_opt import ConsensusOptimizer, {method}\n"
-        f"optimizer = ConsensusOptimizer(optimizer, {best.name}, {options})"
+        f"optimizer = ConsensusOptimizer(optimizer, {call}, {options})"
     )
 
 
-def _setup(cluster: Cluster, best: Option) -> str:
+def _setup(cluster: Cluster, best: Rung) -> str:
     text = _SCRIPT_CHANGES[_library(cluster)]
     if cluster.is_elastic and cluster.engine == "horovod":
         text += " For an elastic job, use hvd.elastic of the same module."
@@ -300,29 +282,9 @@ def _setup(cluster: Cluster, best: Option) -> str:
     text += f" Each node is one worker, as with replica_size={cluster.gpus}."
     if cluster.on_cpus or cluster.engine in ("horovod", "mpi"):
         return text
-    if best.tolerance and not cluster.uses_nccl:
+    if best.streams and not cluster.uses_nccl:
         text += " Rounds go over gloo, so GLOO_SOCKET_IFNAME has to select this link."
     return (
         f"{text} Set NCCL_LAUNCH_ORDER_IMPLICIT=1, or NCCL may hang. That needs NCCL 2.26, and "
         "the overlap needs CUDA 12.3."
     )
-
-
-def _source(cluster: Cluster, params: int, step: float, found: list[Option]) -> str:
-    notes = []
-    if any(option.name == QUANTIZED for option in found):
-        notes += [f"{QUANTIZED} is assumed to need the baseline's steps."]
-    if any(option.tolerance for option in found):
-        notes += [
-            "The step counts and bytes of controlled_streaming() come from the worst task in our "
-            f"benchmarks ({prices.measured_as(cluster.nodes)} workers, small models)."
-        ]
-        if any(option.is_low_rank for option in found):
-            notes += ["Those of low-rank messages come from one GPT with AdamW."]
-        if cluster.nodes > max(prices.WORKERS):
-            notes += [f"For {cluster.nodes} workers they are a guess: no run had more."]
-    device = "one core of an AMD EPYC" if cluster.on_cpus else "a simulated GPU"
-    notes += [f"The costs of a step come from {device}."]
-    if cluster.link(params, step) > estimates.SLOWEST_LINK:
-        notes += ["No run had a link as slow as yours."]
-    return " ".join([*notes, "Compare the loss of your own model in a short run."])

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import click
 
-from consensus_opt._auto.estimates import BASELINES, Cluster
 from consensus_opt.cli import advice, check, meeting, units
+from consensus_opt.cli.cluster import BASELINES, Cluster
 from consensus_opt.cli.link import PAUSE, Link
 
 _ENGINES = click.Choice(list(BASELINES))
@@ -95,7 +95,7 @@ def show_plan(
     slow_start: str | None,
     **texts: str,
 ) -> None:
-    """Estimate how soon each method reaches your present loss, and show how to start the best.
+    """Compute a bound on each method's step, and show how to start the best.
 
     It measures nothing, and works for at most 16,384 nodes. For example:
 

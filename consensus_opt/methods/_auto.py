@@ -15,32 +15,18 @@ MAX_GAP = 0.03
 
 @dataclass(frozen=True)
 class Decision:
-    """Why a job has its method, and when it last checked that.
+    """What a resumed job has to know of the choice of its method. Times are measured anew.
 
     Attributes:
-        name: The chosen method, as ``plan`` names it.
-        step: The step after which it was chosen.
-        link: The time of an fp32 all-reduce between two nodes, in steps, when it was chosen.
-        max_gap: The argument of ``auto()`` at that time.
-        trust: The share of that gap which the rule may use; it falls if control cannot keep up.
-        risk: The name of what spoke against local steps; empty if nothing did.
-        changes: The number of decisions before this one.
-        checked_at: The step of the latest survey.
-        checks: The number of surveys that have confirmed the decision.
-        watched_link: The link with which rounds compare their own measurement.
+        step: The step after which the method was chosen.
+        trust: The share of ``max_gap`` that a budget may use; it falls if control cannot keep up.
+        risk: The name of what was found to speak against local steps for good; empty if nothing.
         is_initial: Whether the job has had ``auto()`` from its start.
     """
 
-    name: str
     step: int
-    link: float
-    max_gap: float
-    trust: float
-    risk: str
-    changes: int
-    checked_at: int
-    checks: int
-    watched_link: float
+    trust: float = 1.0
+    risk: str = ""
     is_initial: bool = True
 
 

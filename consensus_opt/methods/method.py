@@ -155,12 +155,6 @@ class Method:
         return self.steering is not None and self.steering.follows_link
 
     @property
-    def times_link(self) -> bool:
-        """Whether rounds are timed, for a budget or because ``auto()`` watches the link."""
-        watches_link = self.auto is not None and self.auto.link is None
-        return self.steering is not None and (self.follows_link or watches_link)
-
-    @property
     def is_for_far_links(self) -> bool:
         """Whether ``exact_mean=False`` may send fewer than 4 bits, and covers the prefix's end."""
         return self.follows_link or self.compress == LOW_RANK

@@ -21,6 +21,15 @@ def _upgraded(value: Any) -> Any:
     arguments = {name: _upgraded(each) for name, each in value["arguments"].items()}
     if "gradient_bits" in arguments:
         arguments.pop("column_scales", None)
+    if path == "consensus_opt.methods._auto:Decision":
+        arguments = _decision(arguments)
     if path.startswith(("consensus_opt.", "torch.optim.")):
         return {"type": path.partition(":")[2], **arguments}
     return {"type": path, "params": arguments}
+
+
+def _decision(saved: dict[str, Any]) -> dict[str, Any]:
+    """Drop the times and the schedule of ``auto()``'s surveys, and a risk that is found anew."""
+    is_lasting = saved["risk"] in ("overlap", "distance", "data")
+    kept = {name: saved[name] for name in ("step", "trust", "is_initial")}
+    return kept | {"risk": saved["risk"] if is_lasting else ""}

@@ -142,21 +142,28 @@ class MethodChanges(Collectives):
             self._tuner = self._tuner or Tuner(self._keeper)
             if self._tuner.note_step(self._keeper):
                 self._defer(self._choose_method)
+            else:
+                self._tuner.prepare_step(self._keeper)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _choose_method(self) -> None:
         assert self._tuner is not None
-        present = self._keeper.context.method
         choice = self._tuner.choose(self._keeper, self._can_stream, not self.step_applied)
-        if choice is None:
-            return
+        if choice is not None:
+            self._follow_choice(choice)
+        self._tuner.prepare_step(self._keeper)
+
+    def _follow_choice(self, choice: Method) -> None:
+        present = self._keeper.context.method
         self._first_method = self._first_method or present
         if self._first_method.auto is None:
             choice = _as_set_later(choice)
         if replace(choice, auto=None) == replace(present, auto=None):
             self._keeper.configure(method=choice, saves_method=True)
-        else:
-            self._set_method(choice)
+            return
+        if choice.keeps_workers_identical and self._keeper.monitor.data_skew.is_certain:
+            _shrink_second_moments(self._keeper)
+        self._set_method(choice)
 
     def _can_stream(self) -> bool:
         try:
@@ -306,6 +313,7 @@ class MethodChanges(Collectives):
         if not are_same(method, active):
             self._keeper.workers.check(Call.SET_METHOD)
             self._install(self._checked_keeper(method), is_named=text is not None)
+            self._tuner = None
         elif self._keeper.context.saves_method != (text is not None):
             self._keeper.configure(saves_method=text is not None)
 

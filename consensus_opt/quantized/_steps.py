@@ -23,6 +23,7 @@ from consensus_opt.quantized._limits import check_job
 from consensus_opt.quantized._records import StepRecorder
 from consensus_opt.quantized._self_check import has_kernels
 from consensus_opt.quantized._start import Postponed, broadcast_matching
+from consensus_opt.quantized.replays import Replays
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds._broadcast import Broadcast
 from consensus_opt.rounds.buffers import BufferStore
@@ -51,6 +52,8 @@ class GradientSteps(Keeper):
 
     has_local_steps = False
     _follows_change = False  # whether the next step is the first after another method
+    _may_be_replayed = False  # whether only a replay explains gradients that bypass the route
+    _replays: Replays | None = None
     trust_ratio: TrustRatio | None = None
     """Under ``auto()``, it examines the first updates for the trust ratio of LARS."""
 
@@ -109,6 +112,8 @@ class GradientSteps(Keeper):
         self.exchange.timing = self.context.timer.waiting
         self.exchange.checker.step = self.state.clock + 1
         self._follows_change = True
+        # auto() changes between two steps, so the very first one tells a replay.
+        self._may_be_replayed = old.has_local_steps and self.context.method.auto is not None
 
     def route_gradients(self) -> None:
         """Let the backward pass hand its gradients to the exchange.
@@ -249,6 +254,13 @@ class GradientSteps(Keeper):
         self.route.before_update()
         if context.transport.batch:
             self._average_stacked()
+        is_under_ddp = not isinstance(context.engine, ReducingEngine)
+        if self._may_be_replayed and is_under_ddp and not self.route.end_first_step():
+            self._replays = Replays(self.exchange)
+            self._follows_change = False
+        self._may_be_replayed = False
+        if self._replays is not None:
+            self._replays.before_update(context.inventory.shared())
         self.exchange.checker.before_update()
         if self.trust_ratio is not None and self.trust_ratio.is_found is None:
             note = partial(self.trust_ratio.note_gradients, context.transport.batch)
@@ -297,6 +309,7 @@ class GradientSteps(Keeper):
             self._follows_change = not self.route.end_first_step()
             if self._follows_change:  # the next step averages the workers
                 self.are_identical = False
+                self._may_be_replayed = True
         if self.context.transport.size == 1:
             return
         if self.state.rounds:  # the records go on from those of an earlier method

@@ -108,7 +108,7 @@ class Context:
     @cached_property
     def times_link(self) -> bool:
         """Whether the method needs to know its link; stacked workers have none."""
-        return self.method.times_link and not self.transport.batch
+        return self.method.follows_link and not self.transport.batch
 
     @cached_property
     def replica_text(self) -> str:

@@ -45,6 +45,7 @@ class Flight:
     Attributes:
         gives_average: Whether each worker ends exactly at the average.
         bytes_sent: Payload of this round, once it is applied.
+        request: As in the headers' ``Agreement``.
     """
 
     def __init__(self, context: Context, start: State, plan: Plan, write_back: WriteBack) -> None:
@@ -53,6 +54,7 @@ class Flight:
         self.plan = plan
         self.write_back = write_back
         self.bytes_sent = 0
+        self.request = 0
         self._is_gathered = False
         self._timed = context.link_timer.latest if context.times_link else None
         x = write_back.parameters
@@ -138,6 +140,7 @@ class Flight:
 
         A round that went ahead was planned with this rank's own learning rate.
         """
+        self.request = agreed.request
         if agreed.measurements is not None:
             measured = meter.read(
                 agreed, self.context.method, parts.cycle(self.context, self.start)

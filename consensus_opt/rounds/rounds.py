@@ -170,7 +170,7 @@ class Rounds(RoundKeeper):
         if context.diagnostics.watched is not None:
             context.diagnostics.watch(context.participants(self.state.moved).x.rows)
         context.latest_mean.reset(self.state.clock)
-        if context.times_link and method.follows_link:
+        if context.times_link:
             context.timer.computation = Computation()
         if (method.keeps or context.latest_mean.is_wanted) and context.has_rounds:
             x = context.participants(self.state.moved).x

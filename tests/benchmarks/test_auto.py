@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import math
-import re
-from pathlib import Path
+from statistics import fmean
 
 import pytest
 
-from benchmarks.auto import clock, skew
+from benchmarks.auto import skew
 from benchmarks.common import store
 from benchmarks.common.launchers import ROOT
 from benchmarks.quality import rows, runs, tables
-from benchmarks.real_size import jobs
 from consensus_opt.methods._auto import MAX_GAP
 from consensus_opt.rounds.monitoring._data_skew import THRESHOLD
 
@@ -41,20 +39,8 @@ def test_auto_has_kept_the_loss_of_all_small_tasks() -> None:
         assert max(tables.gaps(pairs, "loss")) <= MAX_GAP, task
 
 
-def test_the_timed_jobs_are_the_baselines_script_behind_the_prefix(tmp_path: Path) -> None:
-    job = clock.WHOLE[0]
-    for line in jobs.commands(job, tmp_path, tmp_path):
-        assert line.startswith("consensus-opt run --method 'auto(link=30)' -- torchrun ")
-        assert "--baseline" in line
-
-
 def test_the_page_has_the_figures_of_the_stored_runs() -> None:
     page = (ROOT / "docs" / "results.md").read_text()
-    assert f"\n\n{clock.times(RUNS)}\n\n" in page
-    whole = store.select(RUNS, launcher="torchrun")
-    losses = clock.losses(whole, store.read(RESULTS / "real_size.json"))
-    least, *_, most = sorted(re.findall(r"[+-]\d\.\d{3}", losses), key=float)
-    assert f"between {least} and {most} from DDP's loss" in page
-    warns = re.findall(r"(yes|no) \|$", skew.table(RUNS), re.M)
-    assert f"In the {warns.count('no')} with a cosine below" in page
-    assert f"Of the {warns.count('yes')} above it" in page
+    above = sum(fmean(run["cosines"]) > THRESHOLD for run in RUNS)
+    assert f"In the {len(RUNS) - above} with a cosine below" in page
+    assert f"Of the {above} above it" in page

@@ -55,7 +55,6 @@ def test_all_contenders_of_a_task_have_as_many_different_trials() -> None:
 def test_our_contenders_have_the_same_settings_behind_every_link(runs: list[Run]) -> None:
     for link in 30, 300:
         (race,) = Course("gpt", link).races([pace("any", 0.1), *runs]).values()
-        assert race.job(far_rivals.AUTO).prefix == "auto"
         method = method_from_json(jobs.settings(race.job(far_rivals.LOW_RANK)))
         assert method.control.follows_link
         assert not method.exact_mean
@@ -63,7 +62,7 @@ def test_our_contenders_have_the_same_settings_behind_every_link(runs: list[Run]
 
 def test_a_slower_link_chooses_fewer_bytes_and_more_steps(runs: list[Run]) -> None:
     """At link 100, a blocking step costs 2 or 1.5 * 1.1, and one that overlaps costs 1 or 1.5."""
-    chosen = {link: Course("gpt", link).contenders(runs)[3:5] for link in (30, 100, 300)}
+    chosen = {link: Course("gpt", link).contenders(runs)[2:4] for link in (30, 100, 300)}
     assert chosen[30] == (SPARSELOCO[0], TORCHFT[0])
     assert chosen[100] == (SPARSELOCO[1].longer(1.5), TORCHFT[0])
     assert chosen[300] == (SPARSELOCO[1].longer(1.5), TORCHFT[0]), "a quarter of its bytes count"

@@ -16,7 +16,7 @@ from benchmarks.step_cost import __main__ as step_cost
 from benchmarks.step_cost import host, simulated
 from benchmarks.step_cost.models import MODELS
 from benchmarks.step_cost.pinned import pinned
-from consensus_opt._auto.estimates import Cluster
+from consensus_opt.cli.cluster import Cluster
 from consensus_opt.simulation import Simulation
 from tests.benchmarks.marks import long
 from tests.support.harness import run_ranks

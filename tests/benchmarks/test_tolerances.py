@@ -16,11 +16,10 @@ from benchmarks.common import store
 from benchmarks.common.launchers import ROOT
 from benchmarks.common.tasks import LANGUAGE_MODEL, loss
 from benchmarks.quality.optimizers import Muon
-from benchmarks.tolerances import runs
+from benchmarks.tolerances import prices, runs
 from benchmarks.tolerances.__main__ import main
 from benchmarks.tolerances.muon import MuonWithAdamW
 from benchmarks.tolerances.tasks import OPTIMIZERS, TASKS
-from consensus_opt._auto import prices
 from tests.support.harness import run_ranks
 
 KEPT = ROOT / "benchmarks" / "results" / "tolerances.json"
@@ -50,7 +49,7 @@ def test_a_higher_tolerance_sends_less_on_real_ranks(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("kind", prices.PRICES)
 @pytest.mark.parametrize("workers", prices.WORKERS)
-def test_plan_has_the_cost_of_the_worst_kept_task(kind: str, workers: int) -> None:
+def test_a_price_is_the_cost_of_the_worst_kept_task(kind: str, workers: int) -> None:
     kept, worst = store.read(KEPT), {}
     for tolerance in runs.TOLERANCES:
         own = store.select(kept, workers=workers, tolerance=tolerance)

@@ -14,7 +14,7 @@ from benchmarks.common import store
 from benchmarks.common.launchers import ROOT, free_port
 from benchmarks.nodes.launch import shell
 from benchmarks.real_size import far_report, report
-from consensus_opt._auto import estimates
+from consensus_opt.cli.cluster import Cluster
 
 README = (ROOT / "README.md").read_text()
 
@@ -85,15 +85,12 @@ def test_the_recipes_give_the_range_of_streamings_bytes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("params", "kind", "step"),
-    [(25_600_000, "SGD", 0.07), (86_600_000, "Adam", 0.13), (124_000_000, "Adam", 0.4)],
+    ("params", "step"),
+    [(25_600_000, 0.07), (86_600_000, 0.13), (124_000_000, 0.4)],
     ids=["ResNet-50", "ViT-B", "GPT-2"],
 )
-def test_a_fast_network_gains_as_little_as_the_limits_say(
-    params: int, kind: str, step: float
-) -> None:
+def test_a_fast_network_gains_as_little_as_the_limits_say(params: int, step: float) -> None:
     assert "from about 25 Gbit/s on, about a tenth or less" in README
-    _, fp16, *ours = estimates.estimate(
-        estimates.Cluster(4, 8, 25e9 / 8, 50e-6), params, step, kind
-    )
-    assert min(each.time for each in ours) > 0.85 * fp16.time
+    cluster = Cluster(4, 8, 25e9 / 8, 50e-6)
+    fp16 = max(step, step / 3 + cluster.all_reduce(2 * params))
+    assert step > 0.85 * fp16

@@ -6,12 +6,15 @@ import copy
 import os
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any
+from unittest import mock
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from consensus_opt.backends import memory
 from tests.prefix.applications import FOLDER, ZERO, case, connect, weights
 
 _CENTRES = 0.3 * torch.randn(10, 64, generator=torch.Generator().manual_seed(0))
@@ -80,6 +83,14 @@ def _assert_phases(marks: str, identical_at_first: int) -> None:
     assert marks.endswith("=" * 4), marks
 
 
+def _replay(model: nn.Module, optimizer: Any, loss: Tensor) -> None:
+    """Take a step whose gradients come without any hook, as from a CUDA graph."""
+    gradients = torch.autograd.grad(loss, list(model.parameters()))
+    for parameter, gradient in zip(model.parameters(), gradients, strict=True):
+        parameter.grad.copy_(gradient)
+    optimizer.step()
+
+
 def _ddp_rank(rank: int) -> None:
     connect(rank)
 
@@ -92,13 +103,13 @@ def _ddp_rank(rank: int) -> None:
     marks = fit(model, stepping(optimizer), rank, range(20))
     if rank == 0:
         torch.save([model.state_dict(), optimizer.state_dict()], FOLDER / "saved.pt")
-    _assert_phases(marks + fit(model, stepping(optimizer), rank, range(20, 45)), 9)
+    _assert_phases(marks + fit(model, stepping(optimizer), rank, range(20, 52)), 9)
 
     case("a resume", rank)
     model, optimizer = start()
     for each, state in zip((model, optimizer), torch.load(FOLDER / "saved.pt"), strict=True):
         each.load_state_dict(state)
-    _assert_phases(fit(model, stepping(optimizer), rank, range(20, 45)), 1)
+    _assert_phases(fit(model, stepping(optimizer), rank, range(20, 52)), 1)
 
     case("LARC", rank)
     model, _ = start()
@@ -114,6 +125,18 @@ def _ddp_rank(rank: int) -> None:
     model, _ = start()
     trainer = Holder(torch.optim.SGD(model.parameters(), 0.1, 0.9))
     assert fit(model, stepping(trainer), rank, range(14)).endswith("x")
+
+    case("replays", rank)
+    model, optimizer = start()
+    fit(model, stepping(optimizer), rank, range(11))
+    replay = partial(_replay, model.module, optimizer)
+    assert fit(model.module, replay, rank, range(11, 55)).endswith("=" * 4)
+
+    case("little memory", rank)
+    model, optimizer = start()
+    size = sum(each.nbytes for each in model.parameters())
+    with mock.patch.object(memory, "free_bytes", return_value=1.5 * size):
+        assert fit(model, stepping(optimizer), rank, range(15)).endswith("x")
 
     case("join", rank)
     model, optimizer = start()
@@ -173,7 +196,7 @@ def horovod() -> None:
     marks = fit(model, stepping(optimizer), rank, range(20), hvd.allgather_object)
     if rank == 0:
         torch.save([model.state_dict(), optimizer.state_dict()], FOLDER / "saved.pt")
-    marks += fit(model, stepping(optimizer), rank, range(20, 45), hvd.allgather_object)
+    marks += fit(model, stepping(optimizer), rank, range(20, 52), hvd.allgather_object)
     _assert_phases(marks, 9)
 
     case("a resume", rank)
@@ -183,7 +206,7 @@ def horovod() -> None:
             each.load_state_dict(state)
     hvd.broadcast_parameters(model.state_dict(), 0)
     hvd.broadcast_optimizer_state(optimizer, 0)
-    _assert_phases(fit(model, stepping(optimizer), rank, range(20, 45), hvd.allgather_object), 0)
+    _assert_phases(fit(model, stepping(optimizer), rank, range(20, 52), hvd.allgather_object), 0)
 
     case("join", rank)
     model, optimizer = start()
@@ -216,13 +239,13 @@ def deepspeed() -> None:
     marks = fit(engine, step, rank, range(20))
     engine.save_checkpoint(FOLDER)
     saved = copy.deepcopy(engine.module.state_dict())
-    _assert_phases(marks + fit(engine, step, rank, range(20, 45)), 9)
+    _assert_phases(marks + fit(engine, step, rank, range(20, 52)), 9)
 
     case("a resume", rank)
     engine, step = start(2)
     engine.load_checkpoint(FOLDER)
     torch.testing.assert_close(engine.module.state_dict(), saved, rtol=0, atol=0)
-    for number in range(20, 45):
+    for number in range(20, 52):
         step(loss_of(engine, rank, number, rank if number >= 30 else None))
     assert len(set(map(tuple, gathered(weights(engine))))) == 1
 

@@ -24,7 +24,7 @@ def choices(lines: str) -> list[str]:
 def assert_whole_job_and_resume(said: dict[str, str]) -> None:
     assert choices(said["a whole job"]) == THERE_AND_BACK
     assert "The workers now take local steps. Their common model" in said["a whole job"]
-    assert "It keeps controlled_streaming(" in said["a resume"]
+    assert "It keeps --method 'controlled_streaming(" in said["a resume"]
     assert choices(said["a resume"]) == ["quantized_gradients"]
 
 
@@ -32,8 +32,9 @@ def test_ddp(tmp_path: Path) -> None:
     said = lines_of(output_of(*AUTO, *PYTHON, "ddp", tmp_path))
     assert_whole_job_and_resume(said)
     for name in "LARC", "a nameless trust ratio":
-        assert "with LARS: --method 'auto(max_gap=0.5)' would save" in said[name]
+        assert "with LARS: --method 'auto(max_gap=0.5)' allows local steps" in said[name]
     assert choices(said["SGD in a trainer"]) == ["controlled_streaming"]
+    assert choices(said["replays"]) == THERE_AND_BACK
     assert "falls back on quantized gradients" in said["join"]
 
 
@@ -61,4 +62,4 @@ def test_trainer_and_lightning(tmp_path: Path) -> None:
     for name in "our Trainer", "our strategy":
         assert choices(said[name]) == ["controlled_streaming"]
     for name in "Trainer resumes", "ours resumes":
-        assert "It keeps controlled_streaming(" in said[name]
+        assert "It keeps --method 'controlled_streaming(" in said[name]

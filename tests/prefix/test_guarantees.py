@@ -22,9 +22,9 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.nn.utils import parameters_to_vector
 
 from consensus_opt._prefix import notices, patches
-from consensus_opt._prefix.guarantees import memory
 from consensus_opt._prefix.guarantees.passes import Passes
 from consensus_opt._prefix.options import Options
+from consensus_opt.backends import memory
 from tests.prefix.test_local_steps import (
     adam,
     are_equal,

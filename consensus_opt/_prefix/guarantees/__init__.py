@@ -7,7 +7,7 @@ engines: ``ScriptHooks`` sees what the script does, and a ``Supervisor`` surroun
 guarantee                                    files
 ===========================================  ====================================================
 All ranks evaluate and save one model.       ``common_model.py``, ``passes.py``, ``writes.py``,
-                                             ``calls.py``, ``statistics.py``, ``memory.py``
+                                             ``calls.py``, ``statistics.py``
 All ranks skip a bad step together.          ``bad_steps.py``
 Buffers get rank 0's values.                 ``buffers.py``
 What needs averaged gradients gets them.     ``obstacles.py``, ``collectives.py``

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
-from consensus_opt._auto.estimates import BASELINES
 from consensus_opt.cli import units
+from consensus_opt.cli.cluster import BASELINES
 from consensus_opt.errors import positive
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.patching import patched

@@ -13,11 +13,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from consensus_opt._auto import prices
 from consensus_opt.cli.report import distance
 from consensus_opt.cli.report.files import Table
 from consensus_opt.cli.report.run import Run, steps_of
-from consensus_opt.cli.report.words import Finding, listed, percent
+from consensus_opt.cli.report.words import Finding, percent
 from consensus_opt.cli.units import scaled
 from consensus_opt.rounds.monitoring.diagnostics import NOISE, SLOW
 
@@ -28,6 +27,12 @@ _COSTLY = 0.3
 _OFTEN, _ENOUGH, _MOSTLY = 0.2, 5, 0.7
 """Steps are uneven in this share of the rounds, at least so many; a straggler has most of them."""
 _AMONG_NEIGHBOURS = "gossip_sgd", "consensus_control"
+_ENOUGH_STEPS = 100
+"""A shorter run gets no advice on its tolerance: its first steps send the most."""
+_OUTLASTS = (
+    "Rounds outlast the steps that hide them. If the link's round trip is about a step or longer, "
+    "take larger batches or accumulate gradients; or set round_trip, which raises the loss."
+)
 _LOSS = "Compare the loss afterwards."
 
 
@@ -188,7 +193,7 @@ def _remedy(run: Run, share: float) -> str:
         others = "a faster link" + " or a lower learning rate" * (method != "controlled_streaming")
         return f"A higher limit would add to that; {others} would not."
     if method == "controlled_streaming":
-        return _for_streaming(run, share, is_blocking)
+        return _for_streaming(run, is_blocking)
     if method in ("streaming", "dsgd_ac") or run.is_quantized:
         return f"Try controlled_streaming(), which sends one bit per parameter. {_LOSS}"
     longer = "min_period=" if method == "quadratic_sync" else "period="
@@ -203,25 +208,16 @@ def _remedy(run: Run, share: float) -> str:
     return f"Pass {hide} to {method}(), so that rounds run while the next steps compute. {_LOSS}"
 
 
-def _for_streaming(run: Run, share: float, is_blocking: bool) -> str:
+def _for_streaming(run: Run, is_blocking: bool) -> str:
     """Records name neither the optimizer nor the method's arguments, so this covers all of them."""
-    cause = "Steps wait for their round." if is_blocking else prices.OUTLASTS
+    cause = "Steps wait for their round." if is_blocking else _OUTLASTS
     if not (run.rounds["target"] > 0).any():
         return f"{cause} To send less, lower share=. {_LOSS}"
-    if run.last_step - run.rounds["step"][0] + 1 < prices.ENOUGH_STEPS:
+    if run.last_step - run.rounds["step"][0] + 1 < _ENOUGH_STEPS:
         return f"{cause} The run is too short to tell more: its first steps send the most."
-    workers = int(np.nan_to_num(run.rounds["workers"][-1]))
-    found = {kind: prices.faster(kind, workers, 1, share) for kind in prices.PRICES}
-    gains = [
-        f"tolerance={each[0]:g} with {kind} ({each[1] - 1:.0%} more steps)"
-        for kind, each in found.items()
-        if each
-    ]
-    if not gains:
-        return f"{cause} By our benchmarks, a higher tolerance= would cost about the time it saves."
     return (
-        f"{cause} To send less, raise tolerance=, or target= if you pass that. By our benchmarks, "
-        f"these reach the same loss sooner than the default: {listed(gains, 3)}. {_LOSS}"
+        f"{cause} auto() tries the settings that send less and keep the loss. To send still less, "
+        f"raise tolerance=, or target= if you pass that. {_LOSS}"
     )
 
 

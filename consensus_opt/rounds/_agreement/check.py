@@ -125,6 +125,7 @@ class Check:
             is_ahead=is_ahead,
             notes=diagnostics.notes[1],
             risk=max(diagnostics.risks),
+            request=diagnostics.request,
             parts=self.part.size,
             bits=self.part.bits,
             is_resent=is_step and state.launched is not None and context.method.adds_differences,
@@ -239,6 +240,7 @@ class Check:
             rows = self._measured.view(torch.float32).reshape(shape).permute(2, 0, 1, 3)
             risk = int(max(header.risk for header in self.headers))
             agreed = agreed._replace(measurements=rows.double().numpy(), risk=risk)
+        agreed = agreed._replace(request=int(max(header.request for header in self.headers)))
         if self._timed is not None:
             agreed = agreed._replace(link=self._link_sample())
         are_finite = not any(header.not_finite for header in self.headers)

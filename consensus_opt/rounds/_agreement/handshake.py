@@ -73,6 +73,7 @@ class Header(NamedTuple):
         is_resent: Whether this is a loaded streamed round, which is sent again before an update.
         is_launch: Whether this is a background round, which is launched after an update.
         risk: The worst ``Risk`` that the rank has found.
+        request: The number of the survey for which this rank's ``auto()`` asks, or 0.
         header_seconds: This and the next fields are the ``RoundTimes`` of the round before.
     """
 
@@ -93,6 +94,7 @@ class Header(NamedTuple):
     is_resent: bool = False
     is_launch: bool = False
     risk: int = 0
+    request: int = 0
     header_seconds: float = 0.0
     payload_seconds: float = 0.0
     payload_bytes: float = 0.0
@@ -120,6 +122,7 @@ class Agreement(NamedTuple):
         measurements: What streaming measures, shape ``(workers, shards, ranks of a node, k)``.
         link: The times of the round before, if the method needs them.
         risk: The worst ``Risk`` that any rank has found.
+        request: The highest of any rank.
     """
 
     call: Call
@@ -134,6 +137,7 @@ class Agreement(NamedTuple):
     measurements: Matrix | None = None
     link: LinkSample | None = None
     risk: int = 0
+    request: int = 0
 
 
 class Difference(NamedTuple):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from dataclasses import replace
 from multiprocessing.util import Finalize
@@ -45,6 +46,8 @@ class Monitor:
         expected_steps: The length of training according to a scheduler; see ``expect_steps``.
         waited: Seconds that the current round has blocked in the foreground.
         reading: What the latest streamed round has measured.
+        granted: The highest request for a survey of ``auto()`` in that round.
+        began: The host's time before the first forward pass.
         data_skew: What the latest streamed rounds show of the workers' data.
         risk: The worst reason to fall back on identical workers that a round has told all ranks.
         checks_unaveraged: Whether it warns of tensors that change and are in no round.
@@ -57,6 +60,8 @@ class Monitor:
         self.waited = 0.0
         self.expected_steps: int | None = None
         self.reading: Reading | None = None
+        self.granted = 0
+        self.began = time.perf_counter()
         self.data_skew = _data_skew.DataSkew()
         self.risk = Risk.NONE
         self.checks_unaveraged = True
@@ -144,6 +149,7 @@ class Monitor:
         self._limited = state.steering.limited
         record = _record(flight, state, self.waited + flight.waited, limit)
         self.reading = flight.plan.measured.reading if flight.plan.measured else None
+        self.granted = flight.request
         if flight.plan.measured is not None:
             self._look_for_risks(context, state, flight.plan.measured)
         if self._first is not None and self._first.step == record.step:

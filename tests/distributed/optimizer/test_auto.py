@@ -16,9 +16,9 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer, auto, checkpoint
 from consensus_opt._auto import survey
-from consensus_opt._auto.pace import Pace
+from consensus_opt._auto.ladder import Link
 from consensus_opt.integrations import fsdp
-from consensus_opt.methods._link import Link
+from consensus_opt.rounds.step_timer import Lap, Stopwatch
 from tests.prefix.auto_applications import loss_of, network
 from tests.support.harness import run_ranks
 from tests.support.problems import flat
@@ -51,13 +51,13 @@ def _bandwidth_with_hiccup(context: Any, late_transfer: int, delay: float) -> fl
         return 0.0004 + size / 3e8 + delay * (next(numbers) == late_transfer)
 
     with patch.object(survey, "_transfer", transfer):
-        return survey.measure_cluster(context, torch.device("cpu"), step=0.004).bandwidth
+        return survey.probe(context, torch.device("cpu"))[0].bandwidth
 
 
 def _hiccups(rank: int) -> None:
     model = DDP(network())
     optimizer = ConsensusOptimizer(torch.optim.AdamW(model.parameters()), auto(), model=model)
-    for late_transfer, delay in product(range(12), (0.011, 0.015, 0.03, 1.0)):
+    for late_transfer, delay in product(range(12), (0.011, 0.03, 0.05, 1.0)):
         bandwidth = _bandwidth_with_hiccup(optimizer._keeper.context, late_transfer, delay)
         assert bandwidth == pytest.approx(3e8, rel=0.01), (late_transfer, delay)
 
@@ -66,35 +66,40 @@ def test_one_late_transfer_does_not_pass_for_a_slow_link() -> None:
     run_ranks(2, _hiccups)
 
 
-def _throttled(rank: int) -> tuple[list[tuple[int, str]], torch.Tensor]:
-    """Steps take a second. Only rank 1's clock notices that the link is throttled."""
+def _throttled(rank: int) -> list[tuple[int, str]]:
+    """Steps compute for a second. Only rank 1's clock notices that the link is throttled."""
     model = DDP(network())
     optimizer = ConsensusOptimizer(torch.optim.AdamW(model.parameters()), auto(), model=model)
+    take = Stopwatch.take
 
     def link() -> float:
-        return 15 if 40 <= optimizer.clock < 100 else 1.5
+        return 0.2 if optimizer.clock < 40 else 15 if optimizer.clock < 80 else 50
 
-    def measure(context: Any, *_: Any) -> Any:
-        return survey.given_cluster(context, PARAMS, link())
-
-    def change(_: Pace) -> float:
-        return 3.0 if rank == 1 and 40 <= optimizer.clock < 50 else 1.0
+    def given(stopwatch: Stopwatch) -> list[Lap]:
+        method = optimizer.method
+        bits = method.gradient_bits or (0.5 if method.follows_link else 1)
+        messages = bits / 32 * link()
+        waited = max(0.0, messages - 1) * rank
+        times = {False: (1 + waited, waited), True: (1 + messages, messages)}
+        laps = take(stopwatch)
+        return [Lap(each.clock, 1, *times[each.is_exposed], each.is_exposed) for each in laps]
 
     with (
-        patch.object(survey, "measure_cluster", measure),
-        patch.object(Pace, "step", 1.0),
-        patch.object(Pace, "steps_waited", 0.0),
-        patch.object(Pace, "change", property(change)),
-        patch.object(Link, "step", 1.0),
-        patch.object(Link, "rates", property(lambda _: (4 * PARAMS / link(),) * 5)),
+        patch.object(survey, "probe", lambda *_: (Link(4 * PARAMS / link()), 0.1)),
+        patch.object(Stopwatch, "take", given),
     ):
-        return changes(train(model, [optimizer], rank, 110)), flat(model)
+        train(model, [optimizer], rank, 39)
+        assert optimizer.method.gradient_bits == 32
+        found = changes(train(model, [optimizer], rank, 40))
+        assert not optimizer.method.follows_link
+        train(model, [optimizer], rank, 26)
+        assert optimizer.method.follows_link
+        return found
 
 
-def test_all_ranks_follow_a_link_that_is_throttled_tenfold_and_freed() -> None:
-    (first, weights), (second, others) = run_ranks(2, _throttled)
-    assert first == second == [(41, "controlled_streaming"), (100, "quantized_gradients")]
-    assert torch.equal(weights, others)
+def test_all_ranks_follow_a_link_that_one_finds_throttled_under_either_family() -> None:
+    first, second = run_ranks(2, _throttled)
+    assert first == second == [(2, "controlled_streaming")]
 
 
 def _measures(rank: int) -> str:
@@ -180,3 +185,26 @@ def _resumes(rank: int, folder: Path) -> bool:
 
 def test_with_a_given_link_a_resumed_job_is_bitwise_identical(tmp_path: Path) -> None:
     assert run_ranks(2, _resumes, tmp_path) == [True, True]
+
+
+def _replayed(rank: int) -> tuple[str, torch.Tensor]:
+    """As under a CUDA graph, later steps get their gradients without any hook."""
+    model = DDP(network())
+    inner = torch.optim.AdamW(model.parameters())
+    optimizer = ConsensusOptimizer(inner, auto(link=15), model=model)
+    assert train(model, [optimizer], rank, 11)[-1] == "controlled_streaming"
+    for step in range(11, 50):
+        loss = loss_of(model.module, rank, step, classes_of=rank if step >= 20 else None)
+        gradients = torch.autograd.grad(loss, list(model.parameters()))
+        for parameter, gradient in zip(model.parameters(), gradients, strict=True):
+            parameter.grad.copy_(gradient)
+        sent = optimizer.bytes_sent
+        optimizer.step()
+    assert optimizer.bytes_sent - sent < PARAMS, "the last step has sent 4 bits, and no model"
+    return optimizer.method.name, flat(model)
+
+
+def test_replayed_backward_passes_obey_a_change_to_identical_workers() -> None:
+    (name, weights), (_, others) = run_ranks(2, _replayed)
+    assert name == "quantized_gradients"
+    assert torch.equal(weights, others)

@@ -76,7 +76,7 @@ def test_it_starts_with_identical_workers_and_then_streams(log: Any) -> None:
     assert not job.train(60).are_identical
     assert log.text.count("chooses --method 'controlled_streaming(") == 1
     job.optimizer.log_summary()
-    assert "auto() chose controlled_streaming(exact_mean=False, delay=1) at step 9." in log.text
+    assert "auto() chose controlled_streaming(delay=1, exact_mean=False) at step 9." in log.text
 
 
 def test_the_call_in_its_line_repeats_its_training(log: Any) -> None:
@@ -87,7 +87,18 @@ def test_the_call_in_its_line_repeats_its_training(log: Any) -> None:
 
 
 def test_behind_a_far_link_the_start_is_short() -> None:
-    assert Job(auto(link=300)).train(4).streams
+    assert Job(auto(link=300)).train(1).streams
+    assert not Job(auto(link=60)).train(2).streams
+
+
+def test_behind_a_far_link_the_first_rounds_find_data_that_differ() -> None:
+    assert Job(auto(link=300)).train(14, is_sorted=True).are_identical
+
+
+def test_a_job_that_has_had_an_exact_all_reduce_looks_at_its_data_in_the_rounds() -> None:
+    job = Job(auto(link=0.1)).train(20).resumed(auto(link=15)).train(1, is_sorted=True)
+    assert job.streams
+    assert job.train(13, is_sorted=True).are_identical
 
 
 def test_a_fast_link_gets_an_exact_all_reduce() -> None:
@@ -97,21 +108,14 @@ def test_a_fast_link_gets_an_exact_all_reduce() -> None:
 
 def test_data_that_differ_from_the_start_keep_the_workers_identical(log: Any) -> None:
     assert Job(auto(link=15)).train(40, is_sorted=True).are_identical
-    assert "because the workers' data differ: auto(max_gap=1.2) would save" in log.text
+    assert "because the workers' data differ: auto(max_gap=1.2) allows local steps" in log.text
     assert Job(auto(link=15, max_gap=1.2)).train(40, is_sorted=True).streams
 
 
 def test_data_that_begin_to_differ_end_local_steps_for_good() -> None:
-    job = Job(auto(link=15)).train(30).train(10, is_sorted=True)
+    job = Job(auto(link=15)).train(30).train(16, is_sorted=True)
     assert job.are_identical
     assert job.resumed(auto(link=15)).train(40).are_identical
-
-
-def test_a_job_that_has_had_an_exact_all_reduce_first_looks_at_its_data(log: Any) -> None:
-    job = Job(auto(link=0.1)).train(20).resumed(auto(link=15)).train(9)
-    assert job.optimizer.method.gradient_bits == 4
-    assert "It will look at the workers' data in the next steps." in log.text
-    assert job.train(9).streams
 
 
 def test_steps_that_overflow_are_left_out_of_the_cosine() -> None:
@@ -142,7 +146,7 @@ def test_a_sketch_does_not_depend_on_the_buckets() -> None:
     ("link", "call"),
     [
         (0.1, "quantized_gradients(bits=32)"),
-        (3, "quantized_gradients()"),
+        (3, "quantized_gradients'"),
         (15, "controlled_streaming("),
     ],
 )
@@ -154,7 +158,7 @@ def test_a_resumed_job_goes_on_with_its_choice_and_checks_it(
     assert resumed.optimizer.method == job.optimizer.method
     assert torch.equal(resumed.train(20).x, job.train(20).x)
     assert log.text.count("It keeps ") == 1
-    assert f"It keeps {call}" in log.text
+    assert f"It keeps --method '{call}" in log.text
     assert "which it chose at step 9" in log.text
 
 
@@ -162,6 +166,14 @@ def test_a_job_that_resumes_behind_another_link_chooses_again() -> None:
     job = Job(auto(link=15)).train(20).resumed(auto(link=0.1))
     assert job.streams
     assert job.train(12).are_identical
+
+
+def test_a_job_that_is_set_back_to_its_start_chooses_again() -> None:
+    job = Job(auto(link=15)).train(3)
+    early = copy.deepcopy(job.optimizer.state_dict())
+    job.train(12).optimizer.load_state_dict(early)
+    assert not job.streams
+    assert job.train(12).streams
 
 
 def test_a_named_method_wins_over_a_saved_choice() -> None:

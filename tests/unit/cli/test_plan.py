@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import shlex
 from collections.abc import Callable
@@ -13,25 +14,16 @@ import pytest
 import torch
 
 from benchmarks.common import store
-from benchmarks.common.launchers import ROOT
 from benchmarks.common.shapes import values
-from benchmarks.nodes.gradients import JOBS
-from benchmarks.nodes.pace import SECONDS
-from benchmarks.real_size import predictions, report
-from benchmarks.step_cost import __main__ as step_cost
+from benchmarks.real_size import report
 from benchmarks.step_cost.models import MODELS
 from consensus_opt import Method, controlled_streaming, quantized_gradients
-from consensus_opt._auto import estimates, prices
-from consensus_opt._auto.estimates import QUANTIZED, Cluster, choose, estimate
-from consensus_opt._auto.option import Option
-from consensus_opt._auto.prices import Price
 from consensus_opt._prefix.options import read_method
 from consensus_opt.cli import main, units
 from consensus_opt.cli.advice import advise
+from consensus_opt.cli.cluster import Cluster
 
 PARAMS = 10**8
-RACED = 10**6
-"""About the parameters of the model that ran under each launcher."""
 ZERO = {"engine": "deepspeed", "is_sharded": True}
 
 
@@ -74,76 +66,8 @@ def test_the_simplest_fast_option_is_recommended(where: Cluster, verdict: str) -
     assert ("DDP" in shown) == (where.engine == "torch")
 
 
-@pytest.mark.parametrize(
-    ("nodes", "job", "transfer", "latencies"),
-    [
-        (2, {}, 1, 1),
-        (4, {}, 1.5, 2),
-        (2, {"is_sharded": True}, 1, 1),
-        (4, {"is_sharded": True}, 1.5, 4),
-        (4, {"engine": "mpi"}, 1.5, 6),
-        (2, {"engine": "horovod"}, 1, 2),
-        (2, {"engine": "horovod", "through_horovod": True}, 1, 16),
-    ],
-)
-def test_an_exchange_pays_latency_for_each_message_in_sequence(
-    nodes: int, job: dict, transfer: float, latencies: int
-) -> None:
-    where = replace(cluster(32, nodes), latency=0.1, **job)
-    expected = 1.06 * transfer + 0.1 * latencies
-    assert where.exchange(PARAMS) == pytest.approx(expected, abs=0.015)
-
-
-def priced(monkeypatch: pytest.MonkeyPatch, by_tolerance: dict[float, Price]) -> None:
-    monkeypatch.setitem(prices.PRICES, "Adam", dict.fromkeys(prices.WORKERS, by_tolerance))
-    monkeypatch.setattr(prices, "STEPS_FOR_GAP", 1000)  # low-rank messages do not compete
-    monkeypatch.setattr(prices, "without_blocking", lambda price: price)  # nor does that option,
-    monkeypatch.setattr(estimates, "LEAST_SIGNS", 1)  # with or without a budget
-
-
 def said(where: Cluster, optimizer: str | None = None) -> str:
     return " ".join(advise(where, PARAMS, 1.0, optimizer).split())
-
-
-def test_latency_is_free_in_the_background_and_paid_once_by_a_step_that_waits(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    priced(monkeypatch, {1: Price(0, 1, 0, 1, 4), 2: Price(0, 1, 0, 1, 1), 3: Price(0, 1, 1, 0, 0)})
-    near, far = (estimate(replace(cluster(8), latency=each), PARAMS, 1.0) for each in (0.0, 0.1))
-    added = [after.seconds - before.seconds for before, after in zip(near, far, strict=True)]
-    assert added[3:6] == pytest.approx([0.1, 0.1, 0])
-
-
-def test_no_round_is_shorter_than_the_round_trip() -> None:
-    where = replace(cluster(10), latency=2.0)
-    *others, long_rounds = estimate(where, PARAMS, 1.0, max_gap=0.3)
-    assert min(option.seconds for option in others) > 4
-    assert long_rounds.seconds * float(long_rounds.arguments["round_trip"]) > 4
-    assert re.search(r"Accuracy makes the job wait: auto\(max_gap=0.\d+\) would save", said(where))
-    assert "round trip of 4 s, each step takes at least 4" in said(where, "muon")
-    horovod = replace(where, latency=0.1, engine="horovod")
-    assert "takes at least 1.61 s" in said(replace(horovod, through_horovod=True))
-    assert "round trip" not in said(horovod)
-    assert "round trip" not in said(replace(where, latency=0.4))
-
-
-TRADE = {1: Price(0, 1, 0, 1, 1), 2: Price(0.02, 1.3, 0.25, 0, 0)}
-"""By default each step waits for link / 30 steps; with the tolerance none does."""
-
-
-def test_waiting_is_bought_only_where_it_pays(monkeypatch: pytest.MonkeyPatch) -> None:
-    priced(monkeypatch, TRADE)
-    assert "Use controlled_streaming():" in said(cluster(10))
-    assert "reached the baseline's loss" in said(cluster(10))
-    assert "Use controlled_streaming(tolerance=2):" in said(cluster(48))
-    assert "0.020 above the baseline's loss, which corresponds to about 30%" in said(cluster(48))
-
-
-def test_a_link_with_room_gets_a_lower_tolerance(monkeypatch: pytest.MonkeyPatch) -> None:
-    priced(monkeypatch, {1: Price(0.02, 1.05, 0.25, 0, 0, 1.5), 0.5: Price(0, 1, 1, 0, 0)})
-    assert "Use controlled_streaming(tolerance=0.5):" in said(cluster(10))
-    assert "Use controlled_streaming():" in (slow := said(cluster(48)))
-    assert re.search(r"105% \d+% \+0.020 .* 1.5 points below", slow)
 
 
 @pytest.mark.parametrize("is_elastic", [False, True])
@@ -156,7 +80,7 @@ def test_sgd_gets_no_higher_tolerance_and_is_told_the_cost(
     shown = said(replace(cluster(link, nodes), is_elastic=is_elastic), "sgd")
     assert f"Use controlled_streaming({arguments}):" in shown
     assert ("If you cannot risk that, use quantized_gradients()" in shown) != is_elastic
-    assert f" {prices.PRICES['SGD'][prices.measured_as(nodes)][1].points:.1f} points below" in shown
+    assert "One run lost 1.7 points of accuracy" in shown
 
 
 @pytest.mark.parametrize(("nodes", "link", "share"), [(2, 300, 1 / 16), (4, 80, 0.177)])
@@ -168,7 +92,6 @@ def test_a_far_link_gets_low_rank_messages_with_adam(nodes: int, link: int, shar
     assert script["optimizer"].method == method
     block = json.loads("{" + code(advise(cluster(link, nodes, 8, "deepspeed"), PARAMS, 1.0)) + "}")
     assert {"compress": "low_rank", "min_share": share}.items() <= block["consensus"].items()
-    assert estimate(cluster(link, nodes), PARAMS, 1.0)[-1].seconds == pytest.approx(1, abs=0.02)
     assert "low_rank" not in said(cluster(link, nodes), "muon") + said(cluster(10, nodes))
     assert ("low_rank" in said(cluster(link, nodes), "sgd")) == (nodes == 2)
 
@@ -176,80 +99,9 @@ def test_a_far_link_gets_low_rank_messages_with_adam(nodes: int, link: int, shar
 def test_lars_never_streams() -> None:
     shown = said(cluster(48), "LARS")
     assert "Use quantized_gradients():" in shown
-    assert shown.count("controlled_streaming") == 1
-    assert "controlled_streaming() is left out: with LARS" in shown
+    assert "controlled_streaming" not in shown
+    assert "stay identical, because local steps end far above DDP's loss with LARS" in shown
     assert "Stay with DDP, and send" in said(replace(cluster(48), is_elastic=True), "LARS")
-
-
-def in_4_bits(runs: int) -> float:
-    """Return the share of fp32's bytes. A layer has 12 * 832^2 values in 7 * 832 columns."""
-    return 34 / 256 * (1 + runs * 7 / (12 * 832))
-
-
-@pytest.mark.parametrize(
-    ("nodes", "link", "job", "added"),
-    [
-        (2, 3, {}, 3 * in_4_bits(8) / 12),
-        (2, 16, {}, 16 * in_4_bits(8) - 0.5),
-        (4, 16, {}, 1.5 * 16 * in_4_bits(32) - 0.5),
-        (4, 16, {"is_sharded": True}, 1.5 * 16 * in_4_bits(32) - 0.5),
-        (2, 3, {"engine": "deepspeed"}, 3 * in_4_bits(8) / 12),
-        (2, 3, ZERO, 3 * in_4_bits(8) / 12),
-        (2, 16, {"engine": "mpi"}, 16 * in_4_bits(8) - 0.5 + 0.005),
-    ],
-)
-def test_the_backward_pass_hides_quantized_gradients_but_for_the_last_bucket(
-    nodes: int, link: float, job: dict, added: float
-) -> None:
-    seconds = replace(cluster(link, nodes), **job).quantized(PARAMS, 1.0)
-    assert seconds == pytest.approx(1 + added, abs=0.001)
-
-
-@pytest.mark.parametrize(
-    ("nodes", "job", "latencies"),
-    [
-        (2, {}, 16),
-        (4, {}, 2 * 16),
-        (4, {"is_sharded": True}, 2 * 12),
-        (2, {"engine": "deepspeed"}, 16),
-        (2, {"engine": "mpi"}, 2 * 2),
-        (4, {"engine": "horovod"}, 3 * 2),
-        (4, {"engine": "horovod", "through_horovod": True}, 3 * (2 + 12)),
-    ],
-)
-def test_only_nccl_pays_the_latency_of_each_quantized_bucket(
-    nodes: int, job: dict, latencies: int
-) -> None:
-    near, far = (replace(cluster(16, nodes), latency=each, **job) for each in (0.0, 0.01))
-    added = far.quantized(PARAMS, 1.0) - near.quantized(PARAMS, 1.0)
-    assert added == pytest.approx(0.01 * latencies)
-
-
-@pytest.mark.parametrize(
-    ("fp16", "quantized", "streaming", "chosen"),
-    [
-        (2.0, 1.04, 1.0, QUANTIZED),
-        (2.0, 1.06, 1.0, "streaming"),
-        (1.08, 1.06, 1.0, "streaming"),
-        (1.1, 1.04, 1.0, "fp16"),
-        (1.2, 1.04, 1.0, QUANTIZED),
-        (1.2, 1.0, 1.1, QUANTIZED),
-    ],
-)
-def test_an_option_that_costs_accuracy_needs_a_lead_of_a_twentieth(
-    fp16: float, quantized: float, streaming: float, chosen: str
-) -> None:
-    found = [Option("DDP", 4, 1), Option("fp16", fp16, 1), Option(QUANTIZED, quantized, 1)]
-    assert choose([*found, Option("streaming", streaming, 1, tolerance=1)]).name == chosen
-
-
-def test_a_slower_choice_is_explained_and_claims_no_measured_loss() -> None:
-    assert "Accuracy comes first" not in said(cluster(2))
-    shown = said(cluster(4))
-    assert "Use quantized_gradients():" in shown
-    assert "Accuracy comes first: controlled_streaming() can end at a higher loss" in shown
-    assert "is assumed to need the baseline's steps" in shown
-    assert "above the baseline's loss" not in shown
 
 
 @pytest.mark.parametrize(
@@ -274,54 +126,12 @@ def test_quantized_gradients_are_not_advised_where_they_are_refused(
     assert re.search(rf"quantized_gradients\(\) is left out: [^.]*{reason}", shown)
 
 
-def test_each_engine_gets_the_tolerance(monkeypatch: pytest.MonkeyPatch) -> None:
-    priced(monkeypatch, TRADE)
-    model = torch.nn.Linear(2, 1)
-    script = {"model": model, "optimizer": torch.optim.AdamW(model.parameters())}
-    exec(code(advise(cluster(48), PARAMS, 1.0)), script)
-    assert script["optimizer"].method == controlled_streaming(tolerance=2)
-    block = json.loads("{" + code(advise(cluster(48, engine="deepspeed"), PARAMS, 1.0)) + "}")
-    assert block["consensus"]["tolerance"] == 2
-    assert "method=controlled_streaming(tolerance=2)," in said(cluster(48, engine="horovod"))
-
-
-@pytest.mark.parametrize(
-    ("name", "kind", "note"),
-    [
-        ("SGD", "SGD", "are for SGD."),
-        ("muon", "Muon", "are for Muon."),
-        ("AdamW", "Adam", "for Adam, the nearest to AdamW"),
-        *(
-            (name, "Muon", f"nearest to {name}")
-            for name in ("Lion", "lamb", "RMSprop", "adafactor")
-        ),
-    ],
-)
-def test_an_optimizer_gets_the_prices_of_the_nearest_measured_one(
-    name: str, kind: str, note: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    line = f"plan --nodes 8 --params 124M --bandwidth 1Gbit --step-time 1s --optimizer {name}"
-    assert main(line.split()) == 0
-    shown = " ".join(capsys.readouterr().out.split())
-    assert note in shown
-    assert re.search(rf"streaming\(\) \S+ m?s {prices.PRICES[kind][8][1].steps:.0%}", shown)
-
-
 @pytest.mark.parametrize("command", ["check", "plan --nodes 1 --bandwidth 1Gbit --step-time 1s"])
 def test_an_unknown_optimizer_is_refused_at_once(
     command: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main([*command.split(), "--optimizer", "adma"]) == 2
     assert "'adma', which is not known; write adam" in capsys.readouterr().err
-
-
-def test_a_faster_step_is_refused_where_it_costs_more_steps(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    priced(monkeypatch, {1: Price(0, 1, 1, 0, 0)})
-    assert "Use controlled_streaming()" in said(cluster(10))
-    priced(monkeypatch, {1: Price(0.5, 3, 1, 0, 0)})
-    assert "Use quantized_gradients()" in said(cluster(10))
 
 
 @pytest.mark.parametrize("engine", ["torch", "mpi"])
@@ -384,150 +194,9 @@ def test_the_size_of_the_model_is_not_guessed(capsys: pytest.CaptureFixture[str]
 
 
 def test_an_all_reduce_takes_the_time_of_the_ring_algorithm() -> None:
-    link = {"bandwidth": 1.25e9, "latency": 50e-6}  # 126 latencies, and 126/64 of the model
-    assert estimates.all_reduce_seconds(64, 102_400_000, **link) == pytest.approx(0.0063 + 0.16128)
-    assert estimates.all_reduce_seconds(1, 102_400_000, **link) == 0
-
-
-TIMED = {found.race.title: found for found in predictions.comparable(store.read(report.KEPT))}
-
-
-def test_the_method_of_the_fastest_whole_job_is_advised() -> None:
-    missed = [
-        (job, advised.method)
-        for job, found in TIMED.items()
-        if (advised := predictions.advice(found)) != predictions.fastest(found)
-    ]
-    assert TIMED
-    assert missed == []
-
-
-def is_close(overhead: predictions.Overhead) -> bool:
-    return abs(overhead.predicted - overhead.measured) <= max(overhead.measured / 4, 0.05)
-
-
-def test_the_overheads_of_whole_jobs_are_predicted_but_for_the_misses_on_the_page() -> None:
-    missed = [
-        (job, contender.method)
-        for job, found in TIMED.items()
-        for contender, overhead in predictions.overheads(found).items()
-        if not is_close(overhead)
-    ]
-    assert TIMED
-    assert set(missed) <= {
-        ("GPT, torchrun, 45 Mbit/s", "controlled_streaming"),
-        ("GPT, torchrun, 225 Mbit/s", "quantized_gradients"),
-        ("GPT, torchrun, 225 Mbit/s", "controlled_streaming"),
-        ("ResNet-50, horovodrun, 80 Mbit/s", "controlled_streaming"),
-    }
-
-
-def test_two_bits_are_mentioned_only_where_the_link_limits_a_suitable_optimizer() -> None:
-    assert "bits=2" in advise(cluster(10), PARAMS, 1.0, "sgd")
-    assert "bits=2" not in advise(cluster(2), PARAMS, 1.0, "sgd")
-    for optimizer in "lars", "lamb", "muon":
-        assert "bits=2" not in advise(cluster(10), PARAMS, 1.0, optimizer)
-    fewer, more = (cluster(10).quantized_bytes(PARAMS, bits) for bits in (2, 4))
-    assert 18 / 34 < fewer / more < 0.55
-
-
-def test_streaming_is_advised_with_the_arguments_that_made_it_faster_on_so_many_nodes() -> None:
-    on_two, on_eight, quantized = (
-        " ".join(advise(Cluster(nodes, 1, bandwidth, 50e-6), 25_000_000, 0.1).split())
-        for nodes, bandwidth in [(2, 50e6), (8, 50e6), (2, 400e6)]
-    )
-    assert "the mean model takes 2 s for each evaluation" in on_two
-    assert "max_exchanges=0" in on_two
-    assert "exact_mean=False" in on_eight
-    assert "max_exchanges" not in on_eight
-    assert "Use quantized_gradients()" in quantized
-    assert "exact_mean" not in quantized
-
-
-def cells_of(table: str) -> list[str]:
-    return [cell.strip() for row in table.splitlines() for cell in row.split("|")]
-
-
-def test_the_page_has_the_measured_overheads_and_plan_is_no_worse_than_it_shows() -> None:
-    """`python -m benchmarks.real_size --kept` prints the table. A cell is "measured; predicted"."""
-    table = predictions.table(store.read(report.KEPT))
-    page = (ROOT / "benchmarks" / "README.md").read_text()
-    start = page.index(table.splitlines()[0])
-    shown_table = page[start:].partition("\n\n")[0]
-    for cell, shown_cell in zip(cells_of(table), cells_of(shown_table), strict=True):
-        if cell == shown_cell:
-            continue
-        measured, _, predicted = cell.partition("; ")
-        shown_measured, _, shown_predicted = shown_cell.partition("; ")
-        assert measured == shown_measured
-        if measured[0].isdigit():
-            error = abs(float(predicted) - float(measured))
-            shown_error = abs(float(shown_predicted) - float(measured))
-            assert round(error, 2) <= round(shown_error, 2), (cell, shown_cell)
-        else:
-            assert predicted == measured, "the advice may change only to the fastest method"
-
-
-@pytest.mark.parametrize(("is_sharded", "steps"), [(False, [5, 3]), (True, [7, 5])])
-def test_deepspeed_hides_nothing_and_zero_also_gathers_the_parameters(
-    is_sharded: bool, steps: list[int]
-) -> None:
-    found = estimate(replace(cluster(4, engine="deepspeed"), is_sharded=is_sharded), PARAMS, 1.0)
-    assert [option.seconds for option in found[:2]] == pytest.approx(steps)
-
-
-@pytest.mark.parametrize(("nodes", "gpus", "sending"), [(2, 1, 6), (2, 8, 4), (4, 1, 6)])
-def test_only_a_single_flow_slows_the_all_reduce_of_mpi(
-    nodes: int, gpus: int, sending: int
-) -> None:
-    baseline, *_ = estimate(cluster(4, nodes, gpus, "mpi"), PARAMS, 1.0)
-    assert baseline.seconds == pytest.approx(1 + sending, abs=0.1)
-
-
-def test_a_cpu_pays_for_its_codec_and_gets_no_advice_on_nccl(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    line = "plan --nodes 2 --gpus 2 --params 100M --step-time 1s --bandwidth 1Gbit --cpu"
-    assert main(line.split()) == 0
-    shown = capsys.readouterr().out
-    assert re.search(r"quantized_gradients\(\) +1.64 s", shown)
-    assert "NCCL" not in shown
-
-
-def are_within(factor: float, estimated: float, measured: float) -> bool:
-    return measured / factor <= estimated <= measured * factor
-
-
-@pytest.mark.parametrize("job", [job for job, (*_, ranks) in JOBS.items() if ranks == 1])
-def test_what_a_slower_link_adds_to_quantized_steps_is_within_a_factor_of_four(job: str) -> None:
-    """The difference between two links leaves out the time of the codec.
-
-    `plan` does not model four ranks on two cores, which wait for the cores and not for the link.
-    """
-    runs = store.select(store.read(report.KEPT.with_name("gradients.json")), job=job)
-    fast, *_, slow = sorted(runs, key=lambda run: run["link"])
-    launcher, zero_stage, _ = JOBS[job]
-
-    def overhead(run: store.Run) -> float:
-        bandwidth, engine = 4 * RACED / (run["link"] * SECONDS), launcher.removesuffix("run")
-        where = Cluster(2, 1, bandwidth, step_cost.LATENCY, engine, is_sharded=zero_stage > 0)
-        return where.quantized(RACED, run["alone"]) / run["alone"] - 1
-
-    measured = slow["quantized"] / slow["alone"] - fast["quantized"] / fast["alone"]
-    assert measured > 0, "free communication would pass"
-    assert are_within(4, overhead(slow) - overhead(fast), measured)
-
-
-def test_all_estimates_are_within_a_fifth_of_the_simulated_gpu_and_so_is_the_advice() -> None:
-    runs = store.read(report.KEPT.with_name("step_cost.json"))
-    assert len(runs) == 36
-    for run in runs:
-        model, simulated = MODELS[run["model"]], step_cost.steps(run)
-        found = estimate(Cluster(**run["link"]), values(model.shapes), run["one node"], model.kind)
-        found = [each for each in found if not each.arguments]
-        assert [each.seconds for each in found] == pytest.approx(simulated, rel=0.2), run
-        times = [each.steps * seconds for each, seconds in zip(found, simulated, strict=True)]
-        assert times[found.index(choose(found))] < 1.2 * min(times), run
+    ring = Cluster(64, 1, 1.25e9, 50e-6)  # 126 latencies, and 126/64 of the model
+    assert ring.all_reduce(102_400_000) == pytest.approx(0.0063 + 0.16128)
+    assert replace(ring, nodes=1).all_reduce(102_400_000) == 0
 
 
 @pytest.mark.parametrize(
@@ -558,12 +227,6 @@ def test_a_cluster_beyond_the_limit_is_refused(
 ) -> None:
     assert main(f"plan --params 1B --bandwidth 1Gbit --step-time 1s {given}".split()) == 2
     assert re.search(r"not in the range \d<=x<=(16384|1024)", capsys.readouterr().err)
-
-
-def test_steps_beyond_the_measured_workers_are_called_a_guess() -> None:
-    assert "guess" not in advise(cluster(4, nodes=8), PARAMS, 1.0)
-    assert "guess" in advise(cluster(4, nodes=9), PARAMS, 1.0)
-    assert "as slow as yours" in " ".join(advise(cluster(49), PARAMS, 1.0).split())
 
 
 @pytest.mark.parametrize(
@@ -603,3 +266,61 @@ def test_the_prefix_names_the_recommended_method(where: Cluster, options: list[s
 )
 def test_there_is_no_prefix_where_it_would_have_no_effect(where: Cluster) -> None:
     assert "consensus-opt run" not in advise(where, PARAMS, 1.0, "muon")
+
+
+def bounds(where: Cluster, params: int = PARAMS, step: float = 1.0) -> dict[str, float]:
+    """Return the last column of the table, by the first."""
+    rows = re.findall(
+        r"^(\S.*?)  .* (\S+ \w+)$", advise(where, params, step).split("\n\n")[1], re.M
+    )
+    return {name: units.duration(text.replace(" ", "")) for name, text in rows[1:]}
+
+
+@pytest.mark.parametrize(
+    ("where", "seconds"),
+    [
+        (cluster(0.5), [1, 1, 1, 1, 1]),
+        (cluster(16), [16.33, 8.33, 2.46, 1, 1]),
+        (cluster(16, nodes=4), [24.33, 12.33, 3.52, 1]),
+        (cluster(40), [40.33, 20.33, 5.65, 1.325, 1.325, 1, 1]),
+        (cluster(4, engine="mpi"), [5, 1, 1, 1]),
+        (cluster(4, engine="deepspeed"), [5, 3, 1, 1, 1]),
+        (replace(cluster(4), **ZERO), [7, 5, 1, 1, 1]),
+    ],
+)
+def test_a_bound_is_bytes_over_bandwidth_less_what_can_overlap(
+    where: Cluster, seconds: list[float]
+) -> None:
+    assert list(bounds(where).values()) == pytest.approx(seconds, rel=0.005)
+    assert "These are bounds, and no predictions" in said(where)
+
+
+def test_no_step_on_the_simulated_gpu_is_below_its_bound() -> None:
+    runs = store.read(report.KEPT.with_name("step_cost.json"))
+    assert len(runs) == 36
+    for run in runs:
+        where = Cluster(**run["link"])
+        found = bounds(where, values(MODELS[run["model"]].shapes), run["one node"])
+        assert found[where.baseline_name] <= 1.02 * run["fp32"], run
+        assert found["quantized_gradients()"] <= 1.02 * run["quantized"], run
+
+
+def test_no_round_is_shorter_than_the_round_trip() -> None:
+    where = replace(cluster(10), latency=2.0, flow=math.inf)
+    assert min(bounds(where).values()) > 4
+    assert "round trip of 4 s, each step takes at least 4 s" in said(where)
+    assert "round_trip=4 of controlled_streaming()" in said(where)
+    horovod = replace(where, latency=0.1, engine="horovod")
+    assert "round trip" not in said(horovod)
+    assert "takes at least 4.2 s" in said(replace(horovod, nodes=4, through_horovod=True))
+
+
+@pytest.mark.parametrize(("name", "text"), [("AdamW", "With Adam"), ("muon", "With Muon")])
+def test_the_loss_is_that_of_the_optimizers_kind(name: str, text: str) -> None:
+    assert f"{text}, this method ended up to" in said(cluster(10), name)
+    assert "our benchmarks do not vouch for local steps" in said(cluster(10), "lion")
+
+
+def test_a_cpu_gets_no_advice_on_nccl() -> None:
+    assert "NCCL" in said(cluster(4))
+    assert "NCCL" not in said(replace(cluster(4), on_cpus=True))

@@ -7,9 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from consensus_opt._auto.estimates import BYTES, Cluster
-from consensus_opt._auto.prices import Price
 from consensus_opt.cli import main, tcp
+from consensus_opt.cli.cluster import Cluster
 from consensus_opt.cli.link import Link
 
 GBIT = 1e9 / 8
@@ -71,28 +70,17 @@ def test_only_settings_that_would_help_are_advised(
 )
 def test_each_flow_carries_one_window_in_a_round_trip(cluster: Cluster, seconds: float) -> None:
     """The message has 30 MB, which are ten windows."""
-    assert cluster.transfer(30e6 / BYTES) == pytest.approx(seconds)
+    assert 30e6 * 2 * (cluster.nodes - 1) / cluster.nodes / cluster.link.bandwidth == pytest.approx(
+        seconds
+    )
+
+
+def test_slow_start_delays_a_message() -> None:
+    assert replace(FAR, slow_start=0.7).link.latency == pytest.approx(0.1 + 0.7)
 
 
 def test_the_baseline_has_the_same_limit() -> None:
     assert FAR.all_reduce(30e6) == pytest.approx(1.0 + 0.1)
-
-
-@pytest.mark.parametrize(
-    ("params", "step", "price", "added"),
-    [
-        (10**8, 1.0, Price(0, 1, share=0, waits=1, bits=1), 0.7),
-        (round(3 * 14_480 / BYTES), 1.0, Price(0, 1, share=0, waits=1, bits=1), 0.2),
-        (10**8, 1.0, Price(0, 1, share=0.25, waits=0, bits=0), 0.0),
-        (10**8, 0.1, Price(0, 1, share=0.25, waits=0, bits=0), 0.35),
-    ],
-    ids=["blocking", "three first windows", "hidden", "every second step"],
-)
-def test_slow_start_is_paid_where_it_is_not_hidden(
-    params: int, step: float, price: Price, added: float
-) -> None:
-    warm, cold = (replace(FAR, slow_start=each).step(params, step, price) for each in (0, 0.7))
-    assert cold - warm == pytest.approx(added, abs=1e-4)
 
 
 @pytest.mark.parametrize(

@@ -38,8 +38,6 @@ from consensus_opt import (
     local_sgd,
     streaming,
 )
-from consensus_opt._auto import estimates
-from consensus_opt._auto.prices import Price
 from consensus_opt.backends.base import HostStaging
 from tests.support.harness import run_ranks
 from tests.support.shared_jobs import needs, selected
@@ -317,13 +315,15 @@ def test_a_round_is_hidden_behind_the_next_step(runs: dict[str, Steps], name: st
     assert STEP <= runs[name].seconds <= 0.42
 
 
+def _on_link(signs: float, nodes: int, bandwidth: float) -> float:
+    return 2 * (nodes - 1) / nodes * signs * 1.06 / 8 / bandwidth
+
+
 @pytest.mark.parametrize("delay", [1, 2])
 @pytest.mark.parametrize("nodes", [2, 4])
-def test_under_nccl_delay_hides_no_latency_and_plan_knows_it(
-    runs: dict[str, Steps], nodes: int, delay: int
-) -> None:
-    cluster = estimates.Cluster(nodes, 8, FAR_BANDWIDTH, FAR_LATENCY)
-    planned = cluster.step(FAR_PARAMS, STEP, Price(0, 1, share=0.25, waits=0, bits=0))
+def test_under_nccl_delay_hides_no_latency(runs: dict[str, Steps], nodes: int, delay: int) -> None:
+    crossings = 1 if nodes == 2 else 2  # to the owners of the slices, and back
+    planned = _on_link(FAR_PARAMS / 4, nodes, FAR_BANDWIDTH) + crossings * FAR_LATENCY
     assert planned > 1.3 * STEP
     seconds = runs[f"{nodes} far nodes, delay={delay}"].seconds
     assert STEP <= seconds <= 1.02 * planned
@@ -333,13 +333,14 @@ def test_under_nccl_delay_hides_no_latency_and_plan_knows_it(
 
 @pytest.mark.parametrize("name", SHARDED)
 @pytest.mark.parametrize("nodes", [2, 4, 8])
-def test_plan_knows_the_steps_of_a_sharded_model(
+def test_the_steps_of_a_sharded_model_follow_from_its_bytes(
     runs: dict[str, Steps], nodes: int, name: str
 ) -> None:
     share, latency = SHARDED[name]
-    cluster = estimates.Cluster(nodes, 8, 2.9e9 / 8, latency, flow=math.inf, is_sharded=True)
-    price = Price(0, 1, share, 0, 0) if share < 1 else Price(0, 1, 0, waits=1, bits=share)
-    planned = cluster.step(SHARDED_PARAMS, STEP, price)
+    sending = _on_link(share * SHARDED_PARAMS, nodes, 2.9e9 / 8)
+    sending += latency if nodes == 2 else 2 * latency  # NCCL's one way, or a round trip of gloo
+    kernels = (12 + 26 * share) * SHARDED_PARAMS / 8 / 1.5e12  # the bytes that they move
+    planned = kernels + (max(STEP, sending) if share < 1 else STEP + sending)
     assert runs[f"sharded on {nodes} nodes, {name}"].seconds == pytest.approx(planned, rel=0.05)
 
 

@@ -46,7 +46,7 @@ def _family(method: Method) -> str:
 
 
 def follows_the_data(_: int) -> tuple[list[str], set[str]]:
-    script = Script(auto(), link=40, shapes=SHAPES)
+    script = Script(auto(), link=10, shapes=SHAPES)
     script.gpu.finds_races = True
     families = []
     for step in range(50):

@@ -11,8 +11,8 @@ import pytest
 import torch
 from torch import nn
 
+from benchmarks.tolerances.prices import PRICES
 from consensus_opt import ConsensusOptimizer, RoundRecord, StackedTransport, controlled_streaming
-from consensus_opt._auto.prices import PRICES
 from consensus_opt._prefix.options import read_method
 from consensus_opt.integrations.from_json import method_from_json
 from consensus_opt.methods._link import Link, LinkSample, RoundTimes

@@ -9,7 +9,6 @@ import pytest
 import torch
 
 from benchmarks.common.shapes import Shapes, resnet50, values, vit_b
-from consensus_opt._auto.estimates import Cluster
 from consensus_opt.quantized import _codec
 from consensus_opt.quantized._columns import BLOCK, Run
 from consensus_opt.quantized._layout import Gradient, _partitions
@@ -52,15 +51,6 @@ def test_messages_are_balanced_and_within_a_tenth_of_4_25_bits(
     assert 4.25 < bits.sum() < 1.1 * 4.25
     for shares in bits.sum(0), bits.sum(1):
         assert shares.max() < 1.05 * shares.mean()
-
-
-@pytest.mark.parametrize(("nodes", "ranks"), [(2, 1), (4, 8), (16, 8)])
-@pytest.mark.parametrize("model", ["ResNet-50", "ViT-B"])
-def test_plan_counts_the_column_scales(model: str, nodes: int, ranks: int) -> None:
-    params = values(MODELS[model])
-    planned = 8 * Cluster(nodes, ranks, 1e9, 0).quantized_bytes(params) / params
-    sent = bits_by_rank_and_owner(MODELS[model], nodes, ranks).sum()
-    assert planned == pytest.approx(sent, rel=0.015)
 
 
 def test_a_flat_shard_of_many_experts_counts_as_the_few_that_it_holds() -> None:

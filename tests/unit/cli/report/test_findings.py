@@ -10,8 +10,6 @@ from typing import Any
 import pytest
 
 import consensus_opt as co
-from consensus_opt._auto import prices
-from consensus_opt._auto.prices import Price
 from tests.unit.cli.report.records import SAMPLES, by_formula, said, simulated, write
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "error::RuntimeWarning")
@@ -207,25 +205,6 @@ def test_the_advice_for_a_slow_link_fits_the_method_and_the_wait(
     assert advice in said(two_ranks(tmp_path, (idle, idle), **fields))
 
 
-@pytest.mark.parametrize(
-    ("idle", "advice"),
-    [
-        (0.06, "would cost about the time it saves"),
-        (0.3, "sooner than the default: tolerance=2 with Adam (10% more steps). Compare"),
-        (3, "(10% more steps) and tolerance=2 with SGD (100% more steps)."),
-    ],
-)
-def test_a_tolerance_is_advised_where_it_saves_more_time_than_it_costs(
-    idle: float, advice: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    default = Price(0, 1, 0, 1, 1)
-    steps = {"Adam": 1.1, "SGD": 2}
-    table = {kind: {2: {1: default, 2: Price(0, each, 0.25, 0, 0)}} for kind, each in steps.items()}
-    monkeypatch.setattr(prices, "PRICES", table)
-    records = by_formula(range(1, 31), idle=idle, method="controlled_streaming", target=1.0)
-    assert advice in said(write(tmp_path / "rounds.jsonl", records))
-
-
 def test_older_records_say_what_they_lack() -> None:
     text = said(SAMPLES / "0.2.0" / "local_sgd")
     assert "sent 72 kB." in text  # 12 x 3 / 2 x 4,000 bytes
@@ -248,3 +227,9 @@ def test_one_step_of_averaged_gradients_is_no_fault(steps: int, tmp_path: Path) 
     text = said(write(tmp_path / "run.jsonl", [first], later))
     assert ("normal under consensus-opt run" in text) == (steps == 1)
     assert ("remove the all-reduce" in text) == (steps == 2)
+
+
+def test_streaming_that_waits_is_told_how_to_send_less(tmp_path: Path) -> None:
+    records = by_formula(range(1, 31), idle=0.3, method="controlled_streaming", target=1.0)
+    text = said(write(tmp_path / "rounds.jsonl", records))
+    assert "auto() tries the settings that send less and keep the loss" in text

@@ -1,4 +1,4 @@
-"""The memory that a rank has left for the common model."""
+"""The memory that a rank has left for a method, and for the common model."""
 
 from __future__ import annotations
 

@@ -1,0 +1,106 @@
+"""The cluster that ``plan`` is told of, or that ``check`` has measured."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from consensus_opt._auto.ladder import Link
+
+BASELINES = {
+    "torch": "DDP",
+    "deepspeed": "DeepSpeed's all-reduce",
+    "horovod": "Horovod's all-reduce",
+    "mpi": "MPI's all-reduce",
+}
+LONG = 0.0005
+"""The latency from which a link is taken for TCP; a shorter one may be RDMA, without a window."""
+_WINDOW = 3e6
+"""The most bytes that a TCP flow sends in a round trip, with Linux's default buffer of 4 MB."""
+_HOROVOD_CYCLE, _HOROVOD_CROSSINGS = 0.001, 3
+"""An operation waits for a cycle: its seconds, and its latencies for each node (a ring)."""
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """Nodes with ``gpus`` ranks each; a node's bandwidth in bytes/s, its latency in seconds.
+
+    Under every engine a node is one worker. What happens inside it is part of a step on one node.
+
+    Attributes:
+        flow: The bytes/s of one TCP flow; by default what Linux's buffers allow at this latency.
+        slow_start: The seconds that a message which fills the link loses after a step of silence.
+        is_sharded: Whether the ranks of a node shard the model, as with FSDP or ZeRO.
+        through_horovod: Whether Horovod's own transport carries the rounds, in place of gloo.
+        is_elastic: Whether nodes may join and leave during the training.
+        offloads: Whether FSDP or DeepSpeed keeps the optimizer in host memory.
+        on_cpus: Whether the ranks train on CPUs.
+    """
+
+    nodes: int
+    gpus: int
+    bandwidth: float
+    latency: float
+    engine: str = "torch"
+    flow: float | None = None
+    slow_start: float = 0.0
+    is_sharded: bool = False
+    through_horovod: bool = False
+    is_elastic: bool = False
+    offloads: bool = False
+    on_cpus: bool = False
+
+    @property
+    def backend(self) -> str:
+        """What carries one-bit rounds: "nccl", or through host memory "gloo", "horovod", "mpi"."""
+        if self.engine == "mpi" or self.through_horovod:
+            return self.engine
+        has_shards = self.is_sharded and self.gpus > 1
+        needs_gloo = self.on_cpus or self.engine == "horovod" or (has_shards and self.nodes > 2)
+        return "gloo" if needs_gloo else "nccl"
+
+    @property
+    def uses_nccl(self) -> bool:
+        """Whether rounds go over NCCL."""
+        return self.backend == "nccl"
+
+    @property
+    def baseline_name(self) -> str:
+        """What the user runs today."""
+        return "HSDP" if self.is_sharded and self.engine == "torch" else BASELINES[self.engine]
+
+    @property
+    def has_fp16(self) -> bool:
+        """Whether gradients can be sent in fp16; MPI has no standard sum in half precision."""
+        return self.engine != "mpi"
+
+    @property
+    def cycle(self) -> float:
+        """The seconds in which Horovod's ranks agree on an operation; 0 under other engines."""
+        crossings = _HOROVOD_CROSSINGS * self.nodes
+        return (_HOROVOD_CYCLE + crossings * self.latency) * (self.engine == "horovod")
+
+    @property
+    def host_message(self) -> float:
+        """The seconds of a message between hosts, beside its bytes: it takes a round trip."""
+        return self.cycle * (self.backend == "horovod") + 2 * self.latency
+
+    @property
+    def round_trips(self) -> float:
+        """The least seconds of a round. Horovod and MPI send its header and its phases in turn."""
+        phases = 1 if self.nodes == 2 else 2
+        return self.host_message * (1 + phases if self.backend in ("horovod", "mpi") else 1)
+
+    @property
+    def link(self) -> Link:
+        """The link of our messages, which have a flow from each rank to each other node."""
+        return Link(self.rate(self.gpus * (self.nodes - 1)), self.round_trips + self.slow_start)
+
+    def rate(self, flows: int) -> float:
+        """Return the bytes/s that so many flows of a node carry together."""
+        by_window = _WINDOW / (2 * self.latency) if self.latency >= LONG else math.inf
+        return min(self.bandwidth, flows * (self.flow or by_window))
+
+    def all_reduce(self, size: float) -> float:
+        """Return the seconds of a ring all-reduce of ``size`` bytes, with a flow for each rank."""
+        return 2 * (self.nodes - 1) * (self.latency + size / self.nodes / self.rate(self.gpus))
