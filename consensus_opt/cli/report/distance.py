@@ -9,7 +9,7 @@ import numpy as np
 from consensus_opt.cli.report.files import Table
 from consensus_opt.cli.report.run import Run
 from consensus_opt.cli.report.words import Finding, counted, percent
-from consensus_opt.rounds.monitoring._link_log import REMEDY, is_link
+from consensus_opt.rounds.monitoring._wording import LINK_REMEDY, is_link
 
 _ABOVE = 1.2
 """Up to this multiple of its target a distance is on target: sketches err by as much."""
@@ -103,7 +103,9 @@ def _raise_limit(held: Table, rounds: int, method: str) -> str:
     ((limit, _),) = Counter(held["limit"]).most_common(1)
     # The target of controlled_streaming() follows the learning rate, as its distance does.
     other = ", or lower the learning rate" * (method != "controlled_streaming")
-    remedy = f"The link is the limit; {REMEDY}" if is_link(limit) else f"Raise the limit {limit}"
+    remedy = (
+        f"The link is the limit; {LINK_REMEDY}" if is_link(limit) else f"Raise the limit {limit}"
+    )
     return (
         f"{remedy}{other}. In {percent(len(held) / rounds)} "
         f"of the controlled rounds, last at step {held['step'][-1]:,.0f}, it left the distance at "

@@ -12,9 +12,9 @@ from quantiphy import Quantity
 from consensus_opt.methods import Method
 from consensus_opt.methods.description.calls import as_call
 from consensus_opt.rounds.monitoring._job import JobDescription
-from consensus_opt.rounds.monitoring._link_log import REMEDY, is_link
 from consensus_opt.rounds.monitoring._rescaled import Rescaled, listed
 
+LINK_REMEDY = "longer steps hide more, as with larger batches or gradient accumulation"
 _USUAL_ERRORS = {2: "40%", 4: "11%", 8: "0.6%"}
 """The quantization error of normally distributed gradients, by their bits."""
 _HEALTHY = 2.5
@@ -125,8 +125,13 @@ class Summary(NamedTuple):
         if ratio <= _HEALTHY:
             return f"That is healthy: {usually}, and up to {_HEALTHY} times is normal."
         remedy = f"raise the limit {self.limit}" if self.limit else "compare the two in a short run"
-        remedy = REMEDY if is_link(self.limit) else remedy
+        remedy = LINK_REMEDY if is_link(self.limit) else remedy
         return f"That is too far: {usually}. The model may end worse than DDP's; {remedy}."
+
+
+def is_link(limit: str | None) -> bool:
+    """Tell whether the ``limit`` of a record is the link's budget, however it is spelled."""
+    return "link" in (limit or "")
 
 
 def start_line(job: JobDescription) -> str:

@@ -21,7 +21,7 @@ from consensus_opt.rounds.monitoring import (
     idle_settings,
     unaveraged,
 )
-from consensus_opt.rounds.monitoring._link_log import LinkLog
+from consensus_opt.rounds.monitoring._wording import LINK_REMEDY, is_link
 from consensus_opt.rounds.monitoring.own_saves import OwnSaves
 from consensus_opt.rounds.monitoring.risks import Risk, may_fall_back
 from consensus_opt.rounds.monitoring.run_log import RunLog
@@ -68,7 +68,6 @@ class Monitor:
         self._norms = Named()
         self._first: RoundRecord | None = None  # the exchanges so far of a round that repeats them
         self._limited = 0  # the control's count of limited steps, after the last exchange
-        self._link_log = LinkLog()
         # Unlike atexit, this also runs at the end of a process that multiprocessing has forked.
         Finalize(self, self.log.finish, exitpriority=0)
 
@@ -101,7 +100,6 @@ class Monitor:
         self._first = None
         self.data_skew = _data_skew.DataSkew()
         self.risk = Risk.NONE
-        self._link_log = LinkLog()
         self.saves.are_workers_equal = not context.has_rounds
         self.log.change_method(context.job, state.clock)
 
@@ -158,8 +156,9 @@ class Monitor:
         if self._first is not None:
             return
         record = self._add_to_log(record, context, flight.write_back.parameters)
-        if context.is_rank_0:
-            self._report_limits(context, state, record)
+        is_users_limit = context.method.auto is None and not _has_default_limit(context)
+        if context.is_rank_0 and is_users_limit and state.steering.limited == _PATIENCE:
+            context.diagnostics.warn_once("limited", _above_target(context, record))
         for sink in self.sinks:
             tell(sink, record)
         is_due = state.rounds <= 2 or state.rounds % 32 == 0  # the check walks the whole model
@@ -180,18 +179,6 @@ class Monitor:
             context.diagnostics.risks.add(Risk.DATA)
         if state.steering.limited >= _PATIENCE and _has_default_limit(context):
             context.diagnostics.risks.add(Risk.DISTANCE)
-
-    def _report_limits(self, context: Context, state: State, record: RoundRecord) -> None:
-        """Say so if a limit keeps the distance above its target."""
-        steering = context.method.steering
-        link = state.steering.link
-        is_by_link = False
-        if steering and steering.follows_link and self.reading and link.is_known:
-            is_by_link = steering.is_capped_by_bytes(self.reading, link)
-            self._link_log.note(record, steering, link, self.reading)
-        is_users_limit = context.method.auto is None and not _has_default_limit(context)
-        if state.steering.limited == _PATIENCE and is_users_limit and not is_by_link:
-            context.diagnostics.warn_once("limited", _above_target(context, record))
 
 
 def _has_default_limit(context: Context) -> bool:
@@ -216,11 +203,13 @@ def _above_target(context: Context, record: RoundRecord) -> str:
     assert steering is not None
     limits = [spell("max_bytes", steering.max_bytes)] if isinstance(steering.max_bytes, int) else []
     limits.append(spell("max_exchanges", steering.max_exchanges))
-    other = "" if steering.target is None else ", or the target"
+    remedy = "raise the limit" if steering.target is None else "raise the limit, or the target"
+    if is_link(record.limit):
+        limits, remedy = [f"the link's budget of {record.budget} bytes"], LINK_REMEDY
     return (
         f"the consensus distance is {record.distance:.3g} at step {record.step}, and stays above "
         f"its target of {record.target:.3g} within {' and '.join(limits)}. The model may end worse "
-        f"than DDP's; raise the limit{other}"
+        f"than DDP's; {remedy}"
     )
 
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from statistics import fmean
 from typing import NamedTuple
+from unittest import mock
 
 import pytest
 import torch
@@ -14,6 +15,7 @@ from benchmarks.simulated_gpu.device import DEVICE
 from benchmarks.simulated_gpu.script import STEP, Script
 from consensus_opt import RoundRecord, controlled_streaming, quantized_gradients
 from consensus_opt.methods.tuning import LINK_FILL
+from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.step_timer import Lap, Stopwatch
 from tests.support.harness import run_ranks
 
@@ -102,3 +104,15 @@ def test_an_exposed_step_shows_the_computation_without_stalling_the_host(
     assert exposed.seconds >= before.seconds
     assert not host_waits
     assert not races
+
+
+def held_above_the_target(_: int) -> None:
+    script = Script(controlled_streaming(max_bytes="link"), LINK, shapes=SHAPES)
+    script.need = 2.0
+    told = pytest.warns(UserWarning, match=r"within the link's budget of \d+ bytes.*longer steps")
+    with mock.patch.object(Context, "is_rank_0", True), told:  # the simulated rank is another
+        script.train(30)
+
+
+def test_a_budget_that_holds_the_distance_above_its_target_is_named() -> None:
+    run_ranks(1, held_above_the_target)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -11,14 +10,12 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.tolerances.prices import PRICES
 from consensus_opt import ConsensusOptimizer, RoundRecord, StackedTransport, controlled_streaming
 from consensus_opt._prefix.options import read_method
 from consensus_opt.integrations.from_json import method_from_json
 from consensus_opt.methods._link import Link, LinkSample, RoundTimes
 from consensus_opt.methods.steering import Steering
 from consensus_opt.methods.steering_state import Reading, SteeringState
-from consensus_opt.rounds.monitoring._link_log import MORE_STEPS, LinkLog
 
 PARTS, WHOLE, STEP = 256, 1e6, 0.2
 """The parts of a model, its bytes in one bit, and the seconds of a step."""
@@ -153,43 +150,6 @@ def test_waiting_for_a_late_rank_does_not_count_and_the_slower_direction_does() 
     assert sample == LinkSample(0.4, RoundTimes(0.01, 0.05, 2000, 1, True))
     lacking = LinkSample.of([0.1, 0.4], [early, RoundTimes()], workers=2)
     assert Link().after(lacking, probe_bytes=0) == Link()
-
-
-def test_the_log_says_when_the_budget_binds_when_that_worsens_and_when_it_ends(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    job = Job(1e6)
-    job.run()
-    log = LinkLog()
-    ratios = [1.1] * 50 + [2.0] * 100 + [5.0] * 100 + [0.9] * 100
-    with caplog.at_level(logging.INFO, "consensus_opt"):
-        for step, ratio in enumerate(ratios):
-            limit = '"max_bytes": "link"' if ratio > 1 else None
-            record = RoundRecord(step, step, 1, ratio, "", 1, None, 1, 0, False, 0, 0, limit=limit)
-            log.note(record, LINK, job.state.link, reading(ratio))
-    held, worse, freed = caplog.messages
-    assert "8 Mbit/s with a round trip of 10 ms, and a step takes 200 ms" in held
-    assert "the budget is 150 kB. That holds the consensus distance at 1.6 times" in held
-    assert "at 3.5 times its target" in worse
-    assert "roughly 6% more steps" in worse
-    assert "no longer holds" in freed
-
-
-def test_the_log_blames_no_budget_that_has_ceased_to_bind(caplog: pytest.LogCaptureFixture) -> None:
-    job = Job(1e6)
-    job.run()
-    log = LinkLog()
-    for step, ratio in enumerate([5.0] * 20 + [0.9] * 40):
-        limit = '"max_bytes": "link"' if ratio > 1 else None
-        record = RoundRecord(step, step, 1, ratio, "", 1, None, 1, 0, False, 0, 0, limit=limit)
-        log.note(record, LINK, job.state.link, reading(ratio))
-    assert not caplog.messages
-
-
-def test_the_cost_in_the_log_is_that_of_the_benchmarks() -> None:
-    for (is_adaptive, workers), more in MORE_STEPS.items():
-        prices = PRICES["Adam" if is_adaptive else "SGD"][workers]
-        assert more == round(prices[3].steps / prices[1].steps - 1, 2)
 
 
 def test_all_spellings_give_one_method() -> None:

@@ -29,7 +29,7 @@ NOTHING, TWENTY = "Change: These figures suggest no change.", range(1, 21)
             ["These rounds did not measure the distance", "114% of"],
         ),  # 2 for 14 / 8
         (co.quantized_gradients(), ["the same gradients", "Quantization changed"]),
-        (co.quantized_gradients(8), ["Quantization changed", "25% of"]),
+        (co.quantized_gradients(8), ["Quantization changed", "26% of"]),  # 8.25 of 32 bits
         (co.streaming(), ["No target was set", "25% of"]),
         (co.controlled_streaming(share=0.25), ["No target was set"]),
         (co.controlled_streaming(target=3), ["of the target"]),
