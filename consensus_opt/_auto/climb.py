@@ -36,6 +36,8 @@ _CHANGED = 1.5
 """Set: a link or a step has changed if it differs by this factor, which noise does not reach."""
 _SURPRISE = 1.25
 """Set: steps that exceed their estimate by this factor may have met another link."""
+_HOPELESS = 3
+"""A trial without any rival ends once a step waits so many times as long as it computes."""
 _COPIES_OF_A_CHANGE = 3
 """A change to identical workers averages the weights and up to two moments in fp32."""
 _HORIZON = 512
@@ -141,10 +143,14 @@ class Climb:
         """Tell from one rank's own window whether a survey should follow the coming step."""
         if step + 1 >= self.due:
             return True
-        if self.phase is not Phase.START:
+        if math.isfinite(self.usual):
             return window.is_slower_than(self.usual)
         timing = window.timing()
-        return timing is not None and step + 1 >= _start_steps(timing.messages, timing.computed)
+        if timing is None:
+            return False
+        if self.phase is Phase.START:
+            return step + 1 >= _start_steps(timing.messages, timing.computed)
+        return timing.waited > _HOPELESS * timing.computed
 
     def advance(self, rungs: Sequence[Rung], present: Rung, seen: Seen) -> Rung | None:
         """Return the rung with which to go on after a survey, or None if the start goes on."""
@@ -180,8 +186,8 @@ class Climb:
         return ladder.by_bounds(rungs, 1.0, link)
 
     def _try(self, step: int, rungs: Sequence[Rung], chosen: Rung) -> Rung:
-        """A trial ends early if its steps are clearly slower than those of another rung may be."""
-        others = [rung for rung in rungs if rung != chosen and self.trials]
+        """A trial ends early if its steps are clearly slower than those of an earlier one."""
+        others = [rung for rung in rungs if rung != chosen and rung.name in self.trials]
         self.phase = Phase.TRIAL
         self.due = step + TRIAL_STEPS
         self.usual = min((self._estimate(rung, self.link) for rung in others), default=math.inf)

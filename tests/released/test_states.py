@@ -42,7 +42,9 @@ LAGS = {("0.3.0", "control_three"): 0.16}
 CONTROLLED = [case for case in CASES if case[1] in NEAR]
 DAMPED = {("0.3.0", "control_three"), ("0.3.0", "tolerance")}
 """These took damped steps with a bit rate for each part, for which the package has no code."""
-ONLY_NEAR = [case for case in CONTROLLED if case[0] == "4f4dd6c" or case[:2] in DAMPED]
+CHOSEN_ANEW = {("0.7.0", "auto")}
+"""Behind its link, today's ladder takes another method after the first step."""
+ONLY_NEAR = [c for c in CONTROLLED if c[0] == "4f4dd6c" or c[:2] in DAMPED | CHOSEN_ANEW]
 EXACT = [case for case in CASES if case not in ONLY_NEAR]
 """The cases whose numbers this tree reproduces, with the rule of their release."""
 UNMEASURED = ("share", "share_ring", "low_rank", "changed")

@@ -196,6 +196,12 @@ def test_a_resumed_job_times_its_own_rung_first() -> None:
     assert job.names[-1] == OVERLAP
 
 
+def test_a_job_that_resumes_behind_a_far_link_leaves_its_rung_at_once() -> None:
+    job = Invented(lambda _: 300, climb=Climb(is_resumed=True)).train(30, first=0)
+    assert job.path == [EXACT, LOW_RANK]
+    assert job.names.count(EXACT) <= 3
+
+
 def test_a_window_ignores_an_evaluation_and_finds_waits_that_look_like_computation() -> None:
     window = Window()
     window.add([Lap(1, 1, 9.0, 3.0, is_exposed=True), Lap(2, 1, 4.0, 3.0, is_exposed=True)])
