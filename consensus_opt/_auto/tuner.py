@@ -146,7 +146,7 @@ class Tuner:
         request = members.surveys + 1 if is_wanted else 0
         if isinstance(keeper, GradientSteps):
             keeper.exchange.checker.request = request
-            keeper.exchange.checker.is_urgent = not self.is_settled
+            keeper.exchange.checker.is_urgent = self._given_link is None or not self.is_settled
         else:
             keeper.context.diagnostics.request = request
 

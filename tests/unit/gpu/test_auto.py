@@ -114,3 +114,15 @@ def test_a_graph_that_has_captured_the_exchange_keeps_the_method() -> None:
     assert decisions == [
         "auto() keeps its method, because a CUDA graph has captured the exchange of gradients."
     ]
+
+
+def _falls_after_step_44(script: Script) -> None:
+    if script.optimizer.clock == 44:
+        script.set_link(100)
+    script.plain_step()
+
+
+def test_over_nccl_a_settled_job_leaves_a_link_that_falls_within_three_steps() -> None:
+    result = train(52, _falls_after_step_44, link=0.3)
+    assert not result.method.keeps_workers_identical
+    assert sum(each > 5 for each in result.steps) <= 3
