@@ -44,10 +44,15 @@ def cable(one: End, other: End, seconds: float) -> Iterator[None]:
         yield
 
 
-def _open_tap(namespace: str, device: str) -> int:
+def enter(namespace: str) -> None:
+    """Move this thread, and those that it starts later, into a network namespace."""
     with open(f"/run/netns/{namespace}") as file:
         if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), _CLONE_NEWNET):
             raise OSError(ctypes.get_errno(), f"cannot enter the namespace {namespace}")
+
+
+def _open_tap(namespace: str, device: str) -> int:
+    enter(namespace)
     tap = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
     flags = _IFF_TAP | _IFF_NO_PI | _IFF_VNET_HDR
     fcntl.ioctl(tap, _TUNSETIFF, struct.pack("16sH22x", device.encode(), flags))

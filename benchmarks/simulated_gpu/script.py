@@ -6,6 +6,7 @@ decisions read from values are invented here: the workers' distance, and how the
 
 from __future__ import annotations
 
+import warnings
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -103,12 +104,14 @@ class Script(Cluster):
 
         def add_invented(skew: DataSkew, sketches: Any) -> None:
             biases = np.random.default_rng(1).normal(size=sketches.shape)
-            add(skew, random.normal(size=sketches.shape) + self.bias * biases)
+            invented = random.normal(size=sketches.shape) + self.bias * biases
+            add(skew, invented if sketches.any() else sketches)  # zeros stand for a missing step
 
         def read_invented(*arguments: Any) -> meter.Measured:
             measured = read(*arguments)
             return measured._replace(reading=measured.reading._replace(distance=self._distance()))
 
+        warnings.filterwarnings("ignore", ".*bitwise identical gradients")
         DataSkew.add = add_invented
         meter.read = read_invented
 
