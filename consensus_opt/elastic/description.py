@@ -17,7 +17,6 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import lr_scheduler
 
-from consensus_opt.elastic import transfer
 from consensus_opt.elastic.job import Job
 from consensus_opt.rounds._agreement.alignment import layouts
 from consensus_opt.rounds._agreement.handshake import describe
@@ -47,7 +46,6 @@ def of_node(
         "arguments of steps()": [stop, *(type(each).__name__ for each in stateful)],
         **{f"schedule #{i}": each for i, each in enumerate(_schedules(stateful))},
         "by_time": context.timer.given is not None,
-        "format of the handover, which depends on the release": transfer.FORMAT,
     }
     return dict(json.loads(describe(same)))
 

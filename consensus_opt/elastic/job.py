@@ -40,10 +40,6 @@ from consensus_opt.transports.transport import SoloTransport, Transport
 _ATTEMPTS = 5
 """Failures in a row among the same living nodes, after which the network counts as broken."""
 _SAVE = "This node's state is intact: catch PeerError, and checkpoint.save() writes it"
-_RESTART = (
-    "Start consensus-opt store again on an address that no other program uses, and run the same "
-    "release on all nodes"
-)
 
 
 class Job:
@@ -219,8 +215,6 @@ class Job:
         membership.changed.clear()
         if (refusal := membership.refusal) and not self._run:
             return "error", refusal
-        if obstacle := membership.obstacle:
-            return "error", f"in the store at {self.address}, {obstacle}. {_RESTART}"
         if view := membership.view:
             roster = view.roster
             if self._run not in ("", roster.run):
@@ -266,9 +260,6 @@ class Job:
             return refusal
         if not self.membership.has_store:
             return f"there was no answer from {store}; start consensus-opt store {self.address}"
-        faults = self.membership.faults
-        if fault := faults.get("settings") or faults.get("roster"):
-            return f"no roster came from {store}, where {fault}. {_RESTART}"
         if self.membership.view or self._run:
             return (
                 f"too few nodes that have the job's state came to {store}; start the store and "
@@ -328,12 +319,8 @@ def _abandon(levels: list[MemberTransport]) -> None:
 
 def _mismatch(where: str, membership: Membership) -> str:
     own, expected = membership.description, membership.expected
-    if expected is None or expected == own:
-        faults = (text for key, text in membership.faults.items() if key.startswith("description/"))
-        how = f"the store cannot tell why, because {next(faults, 'it has a wrong description')}"
-    else:
-        name = next(name for name in expected | own if own.get(name) != expected.get(name))
-        how = f"it has '{name}: {own.get(name)}' instead of '{name}: {expected.get(name)}'"
+    name = next(name for name in expected | own if own.get(name) != expected.get(name))
+    how = f"it has '{name}: {own.get(name)}' instead of '{name}: {expected.get(name)}'"
     return (
         f"this node does not belong to {where}: {how}; start the same script with the same "
         "arguments on all nodes, and give each job a store of its own"

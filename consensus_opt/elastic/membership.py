@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from consensus_opt._log import get_logger
 from consensus_opt.elastic import roster as rules
 from consensus_opt.elastic.roster import Record, Roster, View, Wish
+from consensus_opt.elastic.schema import Malformed
 from consensus_opt.elastic.secret import SecretError
 from consensus_opt.elastic.store import Address, Client, Settings
 from consensus_opt.elastic.waiter import Interrupted, Waiter
@@ -51,10 +52,8 @@ class Membership:
 
     Attributes:
         view: What the store held at the last heartbeat; None without a store or a roster.
-        expected: The description of the job in the store; None if it cannot be read.
-        faults: What is wrong with each key that was malformed or missing at the last heartbeat.
-        obstacle: One of these that keeps this node from joining, and that no node will repair.
-        refusal: Why the secret has kept this node from the store at the last attempt, if it has.
+        expected: The description of the job in the store.
+        refusal: Why this node could not use the store at the last attempt, although it answered.
         changed: Set after each heartbeat.
     """
 
@@ -67,11 +66,8 @@ class Membership:
         timeout: float,
     ) -> None:
         self.address, self.name, self.record, self._timeout = address, name, record, timeout
-        self.description = description
-        self.expected: dict[str, str] | None = description
-        self.faults: dict[str, str] = {}
-        self.obstacle, self.refusal, self._has_settings = "", "", False
-        self.settings, self.has_store = Settings(), True
+        self.description = self.expected = description
+        self.settings, self.has_store, self.refusal = Settings(), True, ""
         self.view: View | None = None
         self._backup: Roster | None = None
         self._watched: Watched | None = None
@@ -158,10 +154,16 @@ class Membership:
             return Client(self.address, self.settings.silence)
         except SecretError as error:
             refusal = f"the store at {self.address} does not admit this node: {error}"
-            if self.name and self._backup and not self.refusal:
-                LOG.warning("consensus_opt: %s", refusal)
+            raise
+        except Malformed as error:
+            refusal = (
+                f"this node cannot use the store at {self.address}: {error}. Install the same "
+                "release of consensus-opt for the store and all nodes, and start the store again"
+            )
             raise
         finally:
+            if refusal and self.name and self._backup and not self.refusal:
+                LOG.warning("consensus_opt: %s", refusal)
             self.refusal = refusal
 
     def _stay_connected(self, waiter: Waiter) -> None:
@@ -174,16 +176,13 @@ class Membership:
         while True:
             self._wake.clear()
             record, watched, begun = self.record, self._watched, time.monotonic()
-            settings, roster, records = run(self._beat, client, record)
-            self.settings = settings or self.settings._replace(is_settled=False)
-            self._has_settings |= settings is not None
+            self.settings, roster, records = run(self._beat, client, record)
             if record.has_left:
                 return
             silent = self._silent(records)
             if roster and roster.fingerprint != record.fingerprint:
                 self.expected = run(client.read_description, roster.fingerprint)
             living = {name: each for name, each in records.items() if name not in silent}
-            self._note_faults(client, living)
             view = View(roster, records, silent) if roster else None
             self._publish(view, watched, begun)
             if watched and run(client.has_any_rank_failed, watched.roster, watched.has_failed()):
@@ -219,19 +218,6 @@ class Membership:
         self._asked += passed
         return {name for name, (_, age) in ages.items() if age > silence or records[name].has_left}
 
-    def _note_faults(self, client: Client, living: dict[str, Record]) -> None:
-        """Warn of new faults. Members keep their settings, and restore a roster from a backup."""
-        faults = {**client.faults}
-        if self.name:
-            for key in faults.keys() - self.faults.keys():
-                LOG.warning("consensus_opt: in the store at %s, %s", self.address, faults[key])
-        self.faults = faults
-        if not self._has_settings:
-            self.obstacle = faults["settings"]
-        else:
-            has_backup = self._backup or any(record.key for record in living.values())
-            self.obstacle = "" if has_backup else faults.get("roster", "")
-
     def _publish(self, view: View | None, watched: Watched | None, begun: float) -> None:
         """Publish a view, and check against it the roster that was adopted before it was read."""
         if view and self._backup and view.roster.run == self._backup.run:
@@ -253,8 +239,7 @@ class Membership:
             return rules.following(view, self._asked > self._timeout) if is_asking else None
         if self._backup:
             return rules.restored(living, self.settings.is_settled)
-        is_new = self.settings.is_settled and "roster" not in self.faults
-        return rules.first(living, self.settings.nodes) if is_new else None
+        return rules.first(living, self.settings.nodes) if self.settings.is_settled else None
 
     def _warn_of_dead_job(self) -> None:
         if not self._has_warned:

@@ -12,7 +12,6 @@ from typing import Literal, NamedTuple
 
 from consensus_opt.elastic.schema import require
 
-_MOST_NODES, _LONGEST_NAME = 10_000, 512
 Wish = Literal["join", "admit", "repair"]
 """Why a node asks for a roster: it is no member, it is between two steps, or a call failed."""
 
@@ -55,8 +54,6 @@ class Roster(NamedTuple):
     def check(self) -> None:
         """Raise ``Malformed`` unless worker 0 has the state, and newcomers have the last ranks."""
         members, joining = list(self.members), self.joining or []
-        check_names("the field key", [self.key])
-        check_names("the field members", members)
         require(members, "the field members", self.members, "at least one node")
         is_last = len(joining) < len(members) and joining == members[len(members) - len(joining) :]
         require(is_last, "the field joining", joining, "the last members, and not all of them")
@@ -93,14 +90,6 @@ class Record(NamedTuple):
     has_stopped: bool = False
     has_ended: bool = False
     has_left: bool = False
-
-
-def check_names(what: str, names: list[str]) -> None:
-    """Raise ``Malformed`` unless these can be parts of keys, which the store limits in length."""
-    require(len(names) <= _MOST_NODES, what, names, f"a list of at most {_MOST_NODES} names")
-    for name in names:
-        is_name = 0 < len(name) <= _LONGEST_NAME and name.isprintable()
-        require(is_name, f"a name in {what}", name, f"1 to {_LONGEST_NAME} printable characters")
 
 
 class View(NamedTuple):

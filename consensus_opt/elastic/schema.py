@@ -26,13 +26,13 @@ def quoted(found: object) -> str:
     return text if len(text) <= _SHOWN else f"{text[:_SHOWN]}..."
 
 
-def parse(kind: Any, data: bytes) -> Any:
+def parse(kind: Any, data: bytes, what: str = "the value") -> Any:
     """Return the value that this JSON stands for; see :func:`read`."""
     try:
         value = json.loads(data)
     except (ValueError, RecursionError):
-        raise Malformed("the value", data, "JSON") from None
-    return read(kind, value)
+        raise Malformed(what, data, "JSON") from None
+    return read(kind, value, what)
 
 
 def read(kind: Any, value: Any, what: str = "the value") -> Any:

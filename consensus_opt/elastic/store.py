@@ -1,10 +1,7 @@
 """The job's store, which holds JSON and the addresses of process groups, and no weights.
 
-Its keys are ``settings``, ``roster``, ``names`` (of the nodes whose records are read),
+Its keys are ``release``, ``settings``, ``roster``, ``names`` (of the nodes whose records are read),
 ``record/NAME`` and ``description/FINGERPRINT``. Nodes fill a restarted store again.
-
-Every value is checked when it is read. One that is malformed or missing is noted as a fault of
-its key and passed over; it never raises, because that would look like a lost connection.
 """
 
 from __future__ import annotations
@@ -14,14 +11,14 @@ import os
 import socket
 import threading
 from collections.abc import Callable, Collection
-from functools import partial
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
+import consensus_opt
 from consensus_opt.backends.process_groups import LOOPBACK
 from consensus_opt.elastic import schema
 from consensus_opt.elastic.key_values import Server, Store
-from consensus_opt.elastic.roster import Record, Roster, check_names
+from consensus_opt.elastic.roster import Record, Roster
 
 STORE = "CONSENSUS_OPT_STORE"
 """The environment variable that makes a job elastic: the address of its store."""
@@ -82,6 +79,7 @@ class Settings(NamedTuple):
 def serve(address: Address, settings: Settings, announce: Callable[[Address], object]) -> None:
     """Hold a store that listens on this address alone, until the process is ended."""
     values = {"roster": "null", "names": "[]", "settings": json.dumps(settings)}
+    values["release"] = json.dumps(consensus_opt.__version__)
     try:
         # A name stands for its IPv4 address, also if it has one of IPv6, as "localhost" may.
         host = address.host if ":" in address.host else socket.gethostbyname(address.host)
@@ -102,15 +100,18 @@ def serve(address: Address, settings: Settings, announce: Callable[[Address], ob
 class Client:
     """One connection to the store. Each of its calls may block for ever.
 
-    ``faults`` says what was found at each key whose last value was malformed or missing.
+    Raises:
+        Malformed: If the store is of another release, or holds what this release does not write.
     """
 
     def __init__(self, address: Address, seconds: float) -> None:
         self._store = Store(address.host, address.port, seconds)
-        self.faults: dict[str, str] = {}
         self._names: list[str] = []
-        self._records: dict[str, Record] = {}
-        self._values: dict[str, bytes] = {}  # as they were last read
+        self._values = self._store.read(["release"])  # as they were last read
+        release, own = self._parse("release", str), consensus_opt.__version__
+        schema.require(release == own, "its release", release, f"this node's, {own!r}")
+        if roster := self.read_all()[1]:  # so that a malformed value fails every new connection
+            self.read_description(roster.fingerprint)
 
     def write(self, key: str, value: object) -> None:
         self._store.set(key, json.dumps(value))
@@ -119,34 +120,23 @@ class Client:
         """Set a key, unless another node has changed it since it was read."""
         self._store.compare_set(key, self._values.get(key, b""), json.dumps(new))
 
-    def read_description(self, fingerprint: int) -> dict[str, str] | None:
-        """Return the description of a job; None if it is malformed or missing."""
+    def read_description(self, fingerprint: int) -> dict[str, str]:
+        """Return the description of a job."""
         self._values |= self._store.read([key := f"description/{fingerprint}"])
-        description: dict[str, str] | None = self._parse(key, dict[str, str])
+        description: dict[str, str] = self._parse(key, dict[str, str])
         return description
 
-    def read_all(self) -> tuple[Settings | None, Roster | None, dict[str, Record]]:
-        """Return the settings, the roster, and the records of the listed nodes, at one moment.
-
-        Malformed settings and rosters are None. A malformed record counts as a missed heartbeat:
-        a living node overwrites it, and any other goes silent.
-        """
+    def read_all(self) -> tuple[Settings, Roster | None, dict[str, Record]]:
+        """Return the settings, the roster, and the records of the listed nodes, at one moment."""
         while True:
             keys = {name: f"record/{name}" for name in self._names}
             self._values = self._store.read(["settings", "roster", "names", *keys.values()])
-            self.faults = {}
-            roster = self._parse("roster", Roster | None)
-            names = self._parse("names", list[str], partial(check_names, "the value"))
-            if names is None:
-                names = [*dict.fromkeys([*self._names, *(roster.members if roster else ())])]
+            names = self._parse("names", list[str])
             if names == self._names:
                 break
             self._names = names
-        self._records = {
-            name: self._parse(key, Record) or self._records.get(name, Record(0, 0))
-            for name, key in keys.items()
-        }
-        return self._parse("settings", Settings), roster, self._records
+        records = {name: self._parse(key, Record) for name, key in keys.items()}
+        return self._parse("settings", Settings), self._parse("roster", Roster | None), records
 
     def has_any_rank_failed(self, roster: Roster, has_failed: bool) -> bool:
         """Report whether this rank has given up a roster's connections, and tell whether any has.
@@ -162,17 +152,8 @@ class Client:
     def update_names(self, own: str, dead: Collection[str]) -> None:
         """List this node, whose record is written, and remove dead nodes from the list."""
         names = [name for name in dict.fromkeys([*self._names, own]) if name not in dead]
-        if names != self._names or "names" in self.faults:
+        if names != self._names:
             self.replace("names", names)
 
-    def _parse(self, key: str, kind: Any, check: Callable[[Any], None] = lambda _: None) -> Any:
-        """Return a value that was read; or note its fault, and return None."""
-        if not self._values.get(key):
-            self.faults[key] = f"the key {key!r} is missing or empty"
-            return None
-        try:
-            check(value := schema.parse(kind, self._values[key]))
-        except schema.Malformed as error:
-            self.faults[key] = f"the key {key!r} is malformed: {error}"
-            return None
-        return value
+    def _parse(self, key: str, kind: Any) -> Any:
+        return schema.parse(kind, self._values.get(key, b""), f"the key {key!r}")

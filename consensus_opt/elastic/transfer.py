@@ -28,8 +28,6 @@ from consensus_opt.transports.raise_on_all_ranks import gather_texts
 from consensus_opt.transports.tensors import can_be_averaged
 from consensus_opt.transports.transport import SoloTransport, Transport
 
-FORMAT = 3
-"""The version of the message format. All members of a job must have the same one."""
 _GROWTH = 256
 """How many times its own state a newcomer accepts: L-BFGS gathers 200 copies of the model."""
 _SPARE_BYTES = 4 << 30
