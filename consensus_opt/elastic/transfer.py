@@ -59,6 +59,7 @@ class Entry(NamedTuple):
         what = f"the tensor {schema.quoted(self.key)}"
         schema.require(self.dtype in _DTYPES, f"the dtype of {what}", self.dtype, "one of torch")
         is_possible = math.prod(filter(None, self.shape)) < 2**59  # also if it has no elements
+        is_possible &= all(size >= 0 for size in self.shape)
         schema.require(is_possible, f"the shape of {what}", self.shape, "that of a tensor")
 
     @property
@@ -187,6 +188,8 @@ class Receiver:
                 raise Interrupted(manifest.error)
             _check_outline(manifest)
             entries = manifest.tensors + manifest.model
+            for entry in entries:
+                entry.check()
             self._check_size("the tensors", sum(entry.nbytes for entry in entries))
         except schema.Malformed as error:
             self._malformed = str(error)
