@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache
 
@@ -17,12 +17,7 @@ import numpy as np
 
 from consensus_opt.errors import integer
 from consensus_opt.topology.base_graph import base_graph
-from consensus_opt.topology.mixing_matrix import (
-    Matrix,
-    MixingMatrix,
-    check_limit,
-    lazy_matrix,
-)
+from consensus_opt.topology.mixing_matrix import MixingMatrix, check_limit
 
 
 @dataclass(frozen=True)
@@ -33,13 +28,14 @@ class Topology(ABC):
 
     Note:
         Topologies compare by value, can be pickled, and have a complete ``repr``. Matrices are
-        cached by their fields. The limit is 2^24 workers.
+        cached by their fields. The limit is 32,768 workers, whose matrix takes 8 GiB.
     """
 
     def validate(self, n: int) -> None:
         """Raise ``ValueError`` (``TypeError``: no integer) if n workers are not supported."""
-        name = "the number of workers"
-        check_limit(integer(n, name), 2**24, name, "use fewer workers")
+        name = "the number of workers of a topology"
+        advice = "put more ranks into a worker with replica_size, or average without a topology"
+        check_limit(integer(n, "the number of workers"), 32_768, name, advice)
 
     def cycle(self, n: int) -> int:
         """Return the number of phases after which the matrices repeat; 1 for a fixed graph."""
@@ -57,7 +53,7 @@ class Topology(ABC):
 
     @abstractmethod
     def _matrix(self, n: int, phase: int) -> MixingMatrix:
-        """Return the matrix, which may be lazy; n fits, and 0 <= phase < cycle(n)."""
+        """Return the matrix; n fits, and 0 <= phase < cycle(n)."""
 
 
 # 32 holds a cycle of every periodic topology up to n = 16384.
@@ -74,12 +70,9 @@ class Undirected(Topology):
         nodes = sorted(graph)
         ranks = {node: rank for rank, node in enumerate(nodes)}
         peers = [[ranks[peer] for peer in graph.neighbors(node) if peer != node] for node in nodes]
-
-        def links(i: int) -> dict[int, float]:
-            return {j: 1 / (1 + max(len(peers[i]), len(peers[j]))) for j in peers[i]}
-
-        mixing = _symmetric(len(nodes), links)
-        return MixingMatrix(mixing.weights) if graph.is_directed() else mixing
+        links = ((i, j) for i, own in enumerate(peers) for j in own)
+        weighted = ((i, j, 1 / (1 + max(len(peers[i]), len(peers[j])))) for i, j in links)
+        return _from_links(len(nodes), weighted)
 
     @abstractmethod
     def _graph(self, n: int) -> nx.Graph:
@@ -94,7 +87,7 @@ class Complete(Undirected):
         return nx.complete_graph(n)
 
     def _matrix(self, n: int, phase: int) -> MixingMatrix:
-        return _symmetric(n, lambda i: {j: 1 / n for j in range(n) if j != i})
+        return MixingMatrix(np.full((n, n), 1 / n))
 
 
 @dataclass(frozen=True)
@@ -184,7 +177,7 @@ class BaseGraph(Topology):
 
     def _matrix(self, n: int, phase: int) -> MixingMatrix:
         links = base_graph(n, self.k)[phase]
-        return _symmetric(n, lambda m: {j if i == m else i: w for i, j, w in links if m in (i, j)})
+        return _from_links(n, [*links, *((j, i, weight) for i, j, weight in links)])
 
 
 def _doublings(n: int) -> int:
@@ -195,16 +188,13 @@ def _doublings(n: int) -> int:
 def _circulant(n: int, offsets: list[int]) -> MixingMatrix:
     """Return the matrix in which rank i weighs the ranks i + offset (mod n) equally."""
     first = np.bincount(offsets, minlength=n) / len(offsets)
-    return lazy_matrix(n, lambda i: np.roll(first, i), lambda j: np.roll(first[::-1], j + 1))
+    return MixingMatrix(np.stack([np.roll(first, rank) for rank in range(n)]))
 
 
-def _symmetric(n: int, links: Callable[[int], dict[int, float]]) -> MixingMatrix:
-    """Return the matrix in which rank i weighs its peers by ``links(i)`` and keeps the rest."""
-
-    def row(rank: int) -> Matrix:
-        weights, peers = np.zeros(n), links(rank)
-        weights[list(peers)] = list(peers.values())
-        weights[rank] = 1.0 - weights.sum()
-        return weights
-
-    return lazy_matrix(n, row, row)
+def _from_links(n: int, links: Iterable[tuple[int, int, float]]) -> MixingMatrix:
+    """Return the matrix in which, for each (i, j, w), rank i weighs j by w; it keeps the rest."""
+    weights = np.zeros((n, n))
+    for i, j, weight in links:
+        weights[i, j] = weight
+    np.fill_diagonal(weights, 1.0 - weights.sum(axis=1))
+    return MixingMatrix(weights)

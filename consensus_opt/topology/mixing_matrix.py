@@ -5,16 +5,12 @@ A rank's sends and receives are derived from one matrix, so every send has a mat
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
-from functools import lru_cache
 
 import numpy as np
 import numpy.typing as npt
 
 Matrix = npt.NDArray[np.float64]
-Line = Callable[[int], Matrix]
-"""Returns the row, or the column, of a rank: (n,)."""
 
 _SUM_TOLERANCE = 1e-9
 
@@ -30,8 +26,7 @@ class MixingMatrix:
     """One exchange: x_m <- sum_j W[m, j] x_j. Row m weighs what worker m keeps and receives.
 
     Attributes:
-        weights: W, (n, n) float64, read-only. Rows and columns sum to 1, so the mean is kept. The
-            named topologies build it on first access, for at most 32,768 workers (8 GiB).
+        weights: W, (n, n) float64, read-only. Rows and columns sum to 1, so the mean is kept.
 
     Raises:
         ValueError: If a row or column of W does not sum to 1, as where W is not square.
@@ -53,29 +48,10 @@ class MixingMatrix:
         weights.setflags(write=False)
         object.__setattr__(self, "weights", weights)
 
-    def __getattr__(self, name: str) -> Matrix:
-        if name != "weights" or "_n" not in vars(self):
-            raise AttributeError(f"'MixingMatrix' object has no attribute {name!r}")
-        advice = "receives(rank) and sends(rank) need only one row, and so does plain gossip_sgd()"
-        check_limit(self.n, 32_768, "the number of workers of a dense mixing matrix", advice)
-        rows = map(self._row, range(self.n))
-        dense = MixingMatrix(np.fromiter(rows, np.dtype((np.float64, (self.n,))), count=self.n))
-        vars(self).update(weights=dense.weights, _row=dense._row, _column=dense._column)
-        return dense.weights
-
-    def __getstate__(self) -> dict[str, object]:
-        return {"weights": self.weights} if "_n" in vars(self) else vars(self)
-
-    def _row(self, rank: int) -> Matrix:
-        return self.weights[rank, :]
-
-    def _column(self, rank: int) -> Matrix:
-        return self.weights[:, rank]
-
     @property
     def n(self) -> int:
         """Number of workers."""
-        return vars(self).get("_n") or len(self.weights)
+        return len(self.weights)
 
     @property
     def messages(self) -> int:
@@ -84,16 +60,16 @@ class MixingMatrix:
 
     def self_weight(self, rank: int) -> float:
         """Return W[rank, rank]: the weight of the rank's own parameters."""
-        return float(self._row(rank)[rank])
+        return float(self.weights[rank, rank])
 
     def receives(self, rank: int) -> tuple[tuple[int, float], ...]:
         """Return the (peer, weight) pairs that ``rank`` mixes in, ascending, without itself."""
-        row = self._row(rank)
+        row = self.weights[rank]
         return tuple((int(j), float(row[j])) for j in np.flatnonzero(row) if j != rank)
 
     def sends(self, rank: int) -> tuple[int, ...]:
         """Return the peers that mix in what ``rank`` sends, ascending, without itself."""
-        return tuple(int(m) for m in np.flatnonzero(self._column(rank)) if m != rank)
+        return tuple(int(m) for m in np.flatnonzero(self.weights[:, rank]) if m != rank)
 
     @property
     def lambda_2(self) -> float:
@@ -102,17 +78,6 @@ class MixingMatrix:
         centred = self.weights - 1.0 / self.n
         solver = np.linalg.eigvalsh if np.array_equal(centred, centred.T) else np.linalg.eigvals
         return min(float(np.abs(solver(centred)).max()), 1.0)
-
-
-def lazy_matrix(n: int, row: Line, column: Line) -> MixingMatrix:
-    """Return a matrix that builds one rank's row and column, and ``weights`` only if read."""
-    mixing = object.__new__(MixingMatrix)
-
-    def cached(line: Line) -> Line:
-        return lru_cache(1)(lambda rank: line(range(n)[rank]))  # IndexError, as of an array
-
-    vars(mixing).update(_n=n, _row=cached(row), _column=cached(column))
-    return mixing
 
 
 def check_spectrum_size(mixing: MixingMatrix, advice: str) -> None:

@@ -16,10 +16,9 @@ from tests.support.problems import random_rows, same, stacked
 @pytest.mark.parametrize(
     ("call", "limit"),
     [
-        (lambda: Ring().mixing(10**9), "16,777,216"),
-        (lambda: BaseGraph().cycle(10**9), "16,777,216"),
-        (lambda: OnePeerExponential().mixing(10**12), "16,777,216"),
-        (lambda: OnePeerExponential().mixing(10**5).weights, "32,768"),
+        (lambda: Ring().mixing(32_769), "32,768"),
+        (lambda: BaseGraph().cycle(10**9), "32,768"),
+        (lambda: OnePeerExponential().mixing(10**12), "32,768"),
         (lambda: Ring().mixing(8193).lambda_2, "8,192"),
         (lambda: gossip_sgd("ring", accelerated=True).average.matrices(8193, 0, 2), "8,192"),
         (lambda: gossip_sgd("ring", accelerated=True).average.matrices(8, 0, 4097), "4,096"),
@@ -31,10 +30,6 @@ from tests.support.problems import random_rows, same, stacked
 def test_a_size_beyond_its_limit_is_refused(call: Callable[[], object], limit: str) -> None:
     with pytest.raises(ValueError, match=f"the limit is {limit};"):
         call()
-
-
-def test_a_row_needs_no_dense_matrix() -> None:
-    assert OnePeerExponential().mixing(10**6, 3).receives(1) == ((9, 0.5),)
 
 
 @pytest.mark.slow
