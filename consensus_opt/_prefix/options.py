@@ -19,7 +19,7 @@ class Options:
     """The options of ``consensus-opt run``.
 
     Attributes:
-        text: The options that all ranks must share, such as ``"bits=4,replica-size=auto"``.
+        text: The options that all ranks must share, such as ``"replica-size=auto"``.
         method: The method that they ask for.
         replica_size: The number of ranks per worker, or None to derive it from the nodes.
         total_steps: The number of optimizer steps of the whole training, if it is given.
@@ -41,7 +41,7 @@ class Options:
         """Read the variable, whose commas ``deepspeed_env_file.py`` may have made plus signs."""
         values = dict(option.split("=", 1) for option in re.split("[,+]", text))
         records = _decoded(values.pop("records", ""))
-        method = quantized_gradients(int(values["bits"]))
+        method = quantized_gradients()
         if "method" in values:
             method = read_method(_decoded(values["method"]))
             values["method"] = calls.as_call(method)  # nodes may spell the same method differently

@@ -49,7 +49,7 @@ _UNKNOWN = (
 
 @cache
 def start(options: str, earlier: PrefixedJob | None = None) -> PrefixedJob:
-    """Patch the libraries, once; ``options`` are as in ``"bits=4,replica-size=auto"``.
+    """Patch the libraries, once; ``options`` are as in ``"replica-size=auto"``.
 
     ``verify`` goes from quantized gradients to local steps in one process. It passes the job of its
     ``earlier`` call, whose patches then follow the new options.

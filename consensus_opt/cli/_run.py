@@ -52,11 +52,6 @@ except ValueError as error:
     help="A file to which rank 0 appends what consensus-opt report draws.",
 )
 @click.option(
-    "--bits",
-    type=click.Choice(["2", "4", "8"]),
-    help="Bits per value of the quantized gradients, without --method.  [default: 4]",
-)
-@click.option(
     "--replica-size",
     type=click.IntRange(1),
     metavar="N",
@@ -84,7 +79,6 @@ def run(
     method: str | None,
     total_steps: int | None,
     records: str | None,
-    bits: str | None,
     replica_size: int | None,
     check_identical: bool,
     common_model: bool,
@@ -103,7 +97,7 @@ def run(
     they take local steps under consensus control, and send about a quarter of those bytes.
     With auto, the job measures its link and its data, and chooses by itself.
     """  # noqa: D301
-    options = f"bits={bits or 4},replica-size={replica_size or 'auto'}"
+    options = f"replica-size={replica_size or 'auto'}"
     if not check_identical:
         options += ",check-identical=no"
     if not common_model:
@@ -111,7 +105,7 @@ def run(
     if to_plain:
         options += ",to-plain=yes"
     if method is not None:
-        _check_method(method, bits)
+        _check_method(method)
         options += f",method={_encoded(method)}"
     if total_steps is not None:
         options += f",total-steps={total_steps}"
@@ -136,13 +130,8 @@ def run(
         raise SystemExit(status) from None
 
 
-def _check_method(text: str, bits: str | None) -> None:
+def _check_method(text: str) -> None:
     """Exit if the text describes no method. Another process finds out, because it needs torch."""
-    if bits is not None:
-        raise click.UsageError(
-            f"--bits {bits} does not go with --method; leave one out, or write "
-            f"--method 'quantized_gradients(bits={bits})'."
-        )
     root = str(Path(__file__).absolute().parents[2])
     checked = subprocess.run([sys.executable, "-c", _CHECK, root, text], stdin=subprocess.DEVNULL)
     if checked.returncode:

@@ -36,18 +36,20 @@ def test_the_command_takes_the_place_of_the_prefix() -> None:
 
 
 def test_options_after_the_command_are_its_own() -> None:
-    assert run("echo", "--bits", "3", "--", "--help").stdout == "--bits 3 -- --help\n"
+    assert run("echo", "--method", "3", "--", "--help").stdout == "--method 3 -- --help\n"
 
 
 def test_the_inner_of_two_prefixes_wins() -> None:
     inner = *RUN, "--replica-size=2", sys.executable, "-c", SHOW
-    shown = run("--bits=8", "--", *inner, "PYTHON_CONSENSUS_OPT", "PYTHONPATH", PYTHONPATH="/own")
-    assert shown.stdout == f"bits=4,replica-size=2 {_run._SITE}:/own\n"
+    shown = run(
+        "--total-steps=8", "--", *inner, "PYTHON_CONSENSUS_OPT", "PYTHONPATH", PYTHONPATH="/own"
+    )
+    assert shown.stdout == f"replica-size=2 {_run._SITE}:/own\n"
 
 
 def test_the_check_of_identical_workers_can_be_turned_off() -> None:
     shown = run("--no-check-identical", "printenv", "PYTHON_CONSENSUS_OPT")
-    assert shown.stdout == "bits=4,replica-size=auto,check-identical=no\n"
+    assert shown.stdout == "replica-size=auto,check-identical=no\n"
 
 
 def test_the_launch_order_of_nccl_is_set_unless_the_user_has() -> None:
@@ -119,13 +121,11 @@ def test_a_command_that_cannot_start_ends_as_in_a_shell(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ("--bits 3 -- true", "'3' is not one of '2', '4', '8'"),
         ("--replica-size 0 -- true", "0 is not in the range x>=1"),
         ("--total-steps 0 -- true", "0 is not in the range x>=1"),
         ("--records . -- true", "is a directory"),
-        ("--bits 8 --method dppf -- true", "write --method 'quantized_gradients(bits=8)'"),
         ("--bytes 4 -- true", "--bytes"),
-        ("--bits 8", "Missing argument 'COMMAND...'"),
+        ("--total-steps 8", "Missing argument 'COMMAND...'"),
     ],
 )
 def test_bad_options_get_one_line(
@@ -137,5 +137,5 @@ def test_bad_options_get_one_line(
 
 
 def test_the_light_entry_point_leaves_bad_options_to_the_package() -> None:
-    ended = run("--bits=3", "true")
+    ended = run("--total-steps=0", "true")
     assert (ended.returncode, "Write consensus-opt run --help" in ended.stderr) == (2, True)

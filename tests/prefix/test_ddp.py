@@ -36,7 +36,8 @@ from tests.support.quantized import follows_the_reference, network, start, step
 from tests.support.shared_jobs import selected
 
 CHECKS = Checks()
-AUTO = "bits=4,replica-size=auto"
+AUTO = "replica-size=auto"
+EIGHT_BITS = f"method={b'quantized_gradients(bits=8)'.hex()}"
 
 
 def plain(model: nn.Module, inner: Any, hook: Any = None, **options: Any) -> tuple[DDP, Any]:
@@ -244,7 +245,7 @@ def on_two_nodes(rank: int, options: str, variables: dict[str, str], bits: int) 
 
 def test_a_worker_is_a_node_or_what_the_option_says() -> None:
     run_ranks(4, on_two_nodes, AUTO, {"LOCAL_WORLD_SIZE": "2"}, 4)
-    run_ranks(4, on_two_nodes, "bits=8,replica-size=2", {}, 8)
+    run_ranks(4, on_two_nodes, f"replica-size=2,{EIGHT_BITS}", {}, 8)
 
 
 def without_ddp(rank: int, way: str, said: str) -> None:
@@ -294,8 +295,9 @@ def with_an_odd_rank(rank: int, options: str | None) -> tuple[int, ...] | str:
 def test_a_rank_without_the_prefix_or_with_other_options_is_named() -> None:
     for text in run_ranks(3, with_an_odd_rank, None)[::2]:
         assert "rank 1 did not start with consensus-opt run" in text
-    for text in run_ranks(3, with_an_odd_rank, "bits=8,replica-size=auto"):
-        assert f"rank 1 has bits=8,replica-size=auto, and the others have {AUTO}" in text
+    for text in run_ranks(3, with_an_odd_rank, f"{AUTO},{EIGHT_BITS}"):
+        assert f"rank 1 has {AUTO},method=quantized_gradients(bits=8), and the others" in text
+        assert f"the others have {AUTO}" in text
 
 
 def without_having_met(rank: int) -> None:

@@ -14,7 +14,7 @@ from consensus_opt._prefix import patches
 from tests.elastic.test_come_and_go import check_states, wait_for
 from tests.elastic.training import SILENCE, join_group, until_told
 
-QUANTIZED = "bits=4,replica-size=auto"
+QUANTIZED = "replica-size=auto"
 STREAMING = f"{QUANTIZED},method={b'controlled_streaming'.hex()}"
 
 

@@ -33,7 +33,7 @@ def exported_by_killed(command: str, folder: Path, **variables: str) -> dict[str
         (home / name).chmod(0o755)
     variables |= {"PATH": f"{home}:{os.environ['PATH']}", "HOME": str(home), **FRESH}
     variables |= {"DS_ACCELERATOR": "cpu", "PYTHONPATH": str(Path(__file__).parents[2])}
-    line = [*RUN, *command.split()]
+    line = [*RUN, "--total-steps=8", *command.split()]
     ended = subprocess.run(line, cwd=folder, env=variables, start_new_session=True, timeout=300)
     assert ended.returncode == -signal.SIGKILL
     return dict(re.findall(r"export (\w+)=([^;]*);", (folder / "recorded").read_text()))
@@ -51,14 +51,14 @@ def test_a_killed_accelerate_leaves_the_users_files_as_they_were(tmp_path: Path)
     assert {path: path.read_text() for path in files} == files
     assert (found["FIRST"], found["SECOND"]) == ("home", "project")
     assert found["ACCELERATE_USE_DEEPSPEED"] == "true"
-    assert found["PYTHON_CONSENSUS_OPT"] == "bits=4+replica-size=auto"
+    assert found["PYTHON_CONSENSUS_OPT"] == "replica-size=auto+total-steps=8"
     assert _run._SITE in found["PYTHONPATH"]
     assert "DS_ENV_FILE" not in found
 
 
 def test_lines_of_the_users_file_do_not_hide_the_commands_variables(tmp_path: Path) -> None:
-    (tmp_path / "own").write_text("PYTHONPATH=/own\nPYTHON_CONSENSUS_OPT=bits=8,replica-size=2\n")
+    (tmp_path / "own").write_text("PYTHONPATH=/own\nPYTHON_CONSENSUS_OPT=replica-size=2\n")
     found = exported_by_killed(DEEPSPEED, tmp_path, DS_ENV_FILE="own", GLOO_SOCKET_IFNAME="lo")
     assert found["PYTHONPATH"] == f"{_run._SITE}:/own"
-    assert found["PYTHON_CONSENSUS_OPT"] == "bits=4+replica-size=auto"
+    assert found["PYTHON_CONSENSUS_OPT"] == "replica-size=auto+total-steps=8"
     assert found["PYTHON_CONSENSUS_OPT_IFNAME"] == "lo"

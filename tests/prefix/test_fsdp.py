@@ -49,9 +49,8 @@ FORMS = {
 
 
 def start(replica_size: object, method: str = "", steps: int | None = STEPS) -> None:
-    options = f"bits=8,replica-size={replica_size}"
-    if method:
-        options += f",method={method.encode().hex()}"
+    text = method or "quantized_gradients(bits=8)"
+    options = f"replica-size={replica_size},method={text.encode().hex()}"
     if method and steps:
         options += f",total-steps={steps}"
     patches.start(options)

@@ -68,7 +68,9 @@ def on_first_node(as_root: None, tmp_path: Path) -> Iterator[Callable[..., str]]
 
 
 def test_spawned_ranks_log_once_and_pickle_a_plain_wrapper(tmp_path: Path) -> None:
-    output = output_of(*RUN, "--bits=8", "--", *PYTHON, "spawn", tmp_path)
+    output = output_of(
+        *RUN, "--method=quantized_gradients(bits=8)", "--", *PYTHON, "spawn", tmp_path
+    )
     start, summary = re.findall("consensus_opt: (.+)", output)
     assert start == (
         f"{START} (backend gloo) with quantized_gradients(bits=8). "
@@ -134,8 +136,8 @@ def test_open_mpi_takes_it_to_another_node(
 ) -> None:
     launcher = "mpirun", "-n", 2, "--hostfile", tmp_path / "hosts", "-x", "HOME"
     show = "echo $(hostname) $PYTHON_CONSENSUS_OPT $(basename ${PYTHONPATH%%:*})"
-    shown = on_first_node(*RUN, "--bits=8", *launcher, "sh", "-c", show).splitlines()
-    assert {f"{host} bits=8,replica-size=auto _site" for host in HOSTS} <= {*shown}
+    shown = on_first_node(*RUN, "--total-steps=8", *launcher, "sh", "-c", show).splitlines()
+    assert {f"{host} replica-size=auto,total-steps=8 _site" for host in HOSTS} <= {*shown}
 
 
 @pytest.mark.mpi

@@ -41,7 +41,7 @@ MODEL_BYTES = 4 * (16 * 64 + 64 + 2 * 64 + 64 * 16 + 16)
 
 
 def options(method: str, steps: int | None = STEPS, size: object = "auto") -> str:
-    text = f"bits=4,replica-size={size},method={method.encode().hex()}"
+    text = f"replica-size={size},method={method.encode().hex()}"
     return text if steps is None else f"{text},total-steps={steps}"
 
 

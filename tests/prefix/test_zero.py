@@ -18,7 +18,7 @@ from tests.support.preload import FRESH
 
 pytestmark = pytest.mark.deepspeed
 MODULE = "tests.prefix.zero_jobs"
-AUTO = "bits=4,replica-size=auto"
+AUTO = "replica-size=auto"
 NO_COMPILER = {"TORCHDYNAMO_DISABLE": "1"}
 Lines = dict[str, str]
 

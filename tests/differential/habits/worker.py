@@ -51,7 +51,7 @@ def start(engine: str) -> tuple[int, Callable[[], Any]]:
 
 def options(engine: str, script: Script) -> str:
     """Return the variable that the command would set; a framework knows its number of steps."""
-    text = f"bits=4,replica-size={script.replica_size},method={script.method.encode().hex()}"
+    text = f"replica-size={script.replica_size},method={script.method.encode().hex()}"
     return text if engine in FRAMEWORKS else f"{text},total-steps={STEPS}"
 
 

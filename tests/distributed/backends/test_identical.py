@@ -185,7 +185,7 @@ def test_on_four_ranks(outcomes: list[Any], name: str) -> None:
 
 
 def under_the_command(rank: int, options: str) -> int:
-    patches.start(f"bits=4,replica-size=auto{options}")
+    patches.start(f"replica-size=auto{options}")
     with catching_differences() as caught:
         train(lambda model, inner: (DDP(model), inner), rank, 2, odd=[1])
     return len(caught)

@@ -109,7 +109,7 @@ def wrapped(rank: int, text: str, folder: Path) -> Counts:
 
 
 def prefixed(rank: int, text: str) -> Counts:
-    patches.start(f"bits=4,replica-size=auto,method={text.encode().hex()},total-steps=40")
+    patches.start(f"replica-size=auto,method={text.encode().hex()},total-steps=40")
     wire = Wire()
 
     def start(seed: int) -> tuple[nn.Module, torch.optim.Optimizer]:

@@ -259,7 +259,7 @@ def test_pydantic_is_imported_only_when_a_description_is_read() -> None:
     error = error_of(
         "import sys; sys.modules['pydantic'] = None\n"
         "import consensus_opt._prefix.options as options\n"
-        "options.Options.parse('bits=4,replica-size=auto')\n"
+        "options.Options.parse('replica-size=auto')\n"
         "try: options.read_method('auto')\n"
         "except ImportError: raise ValueError('only now')"
     )
