@@ -29,8 +29,3 @@ def as_flag(name: str, value: object) -> str:
     if name == "replica_size":
         return f"--replica-size {'N' if value == 'node' else value}"
     return f"{name}={value!r} in --method"
-
-
-def identical_workers() -> str:
-    """Return how the user chooses quantized gradients."""
-    return advice("quantized_gradients()", "--method quantized_gradients")
