@@ -1,11 +1,7 @@
-"""What the optimizers that train side by side have in common: their steps, and one choice.
-
-Optimizers that begin in the same step, as Muon and AdamW or those of a GAN, count as one job.
-"""
+"""What the optimizers that train side by side have in common: their times, and one choice."""
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from typing import NamedTuple
 
@@ -17,6 +13,7 @@ from consensus_opt._auto.ladder import Rung
 from consensus_opt._auto.window import Window
 from consensus_opt.methods import Method
 from consensus_opt.rounds.monitoring import _data_skew
+from consensus_opt.rounds.side_by_side import SideBySide
 from consensus_opt.rounds.step_timer import Stopwatch
 
 _ABSENCE = 4
@@ -34,22 +31,20 @@ class Member(NamedTuple):
     step: int = 0
 
 
-class Members:
-    """It holds none of the optimizers, because each rank collects its garbage at other times.
+class Members(SideBySide):
+    """The optimizers that count as one job.
 
     Attributes:
-        steps: Those of the job. One ends when an optimizer steps again.
         window_start: The step after which the present window has begun.
         surveyed: The number of members at the latest survey.
         copies: The most fp32 copies of the model that a rung has added to the memory so far.
         is_announced: Whether the log has the times of the present rung.
     """
 
-    def __init__(self, settings: object, climb: Climb) -> None:
-        self.settings = settings
-        self.climb = climb
+    def __init__(self, settings: object, is_resumed: bool) -> None:
+        super().__init__(settings)
+        self.climb = Climb(is_resumed)
         self.all: list[Member] = []
-        self.steps = 0
         self.stopwatch = Stopwatch()
         self.window = Window()
         self.window_start = 1
@@ -61,15 +56,6 @@ class Members:
         self.copies = 0.0
         self.is_announced = False
         self._sketch: Tensor | None = None
-        self._have_stepped: set[int] = set()
-
-    @classmethod
-    def to_join(cls, settings: object, is_resumed: bool) -> Members:
-        """Return those that have just begun in this thread with the same settings, or new ones."""
-        found = _THREAD.latest
-        if found is None or found.steps > 1 or found.settings != settings:
-            found = _THREAD.latest = cls(settings, Climb(is_resumed))
-        return found
 
     @property
     def active(self) -> list[Member]:
@@ -80,19 +66,9 @@ class Members:
         """Count a step of the member with this number, given the sketch of its gradients."""
         if sketch is not None:
             self._sketch = sketch if self._sketch is None else sketch + self._sketch.to(sketch)
-        if number in self._have_stepped or not self.steps:
-            self.steps += 1
+        if self.count(number):
             self.stopwatch.lap(self.steps, device)
             self.window.add(self.stopwatch.take())
             if self._sketch is not None:
                 self.sketches.append(self._sketch)
             self._sketch = None
-            self._have_stepped.clear()
-        self._have_stepped.add(number)
-
-
-class _Thread(threading.local):
-    latest: Members | None = None
-
-
-_THREAD = _Thread()

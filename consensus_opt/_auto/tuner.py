@@ -65,7 +65,7 @@ class Tuner:
         context = keeper.context
         auto = _auto_of(keeper)
         settings = auto, context.transport.size, context.transport.batch
-        members = Members.to_join(settings, is_resumed=auto.decision is not None)
+        members = Members.to_join(settings, auto.decision is not None)
         kind, risk = optimizers.examine(context.engine.base_optimizer, context.transport.size)
         has_matrices = bool(Split(_parameters(keeper), group=1).batches)
         self._members = members

@@ -39,19 +39,19 @@ class Construction:
         keys = [_key(rank) for rank in range(group.size())]
         if getattr(self._ddp, "_delay_all_reduce_params", None) or not self._store.check(keys):
             return tensors
-        return _unequal(tensors, group)
+        return unequal(tensors, group)
 
 
 def _key(rank: int) -> str:
     return f"ddp/{rank}"
 
 
-def _unequal(tensors: Sequence[Tensor], group: Any) -> list[Tensor]:
+def unequal(tensors: Sequence[Tensor], group: Any, device: Any = None) -> list[Tensor]:
     """Return the tensors that may differ between the ranks of a group; collective."""
     compared = [each for each in tensors if _can_be_compared(each)]
     if not compared:
         return list(tensors)
-    own = torch.stack([checksum(each).to(compared[0].device) for each in compared])
+    own = torch.stack([checksum(each).to(device or compared[0].device) for each in compared])
     rows = [torch.empty_like(own) for _ in range(group.size())]
     dist.all_gather(rows, own, group)
     are_equal = (torch.stack(rows) == own).all(0).tolist()

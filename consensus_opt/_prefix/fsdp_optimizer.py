@@ -6,7 +6,6 @@ FSDP's groups of parameters forget the other replicas, and then act as ``fsdp.co
 
 from __future__ import annotations
 
-from itertools import compress
 from typing import Any, Protocol
 
 import torch
@@ -15,6 +14,7 @@ from torch import nn
 from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo
 from torch.optim import Optimizer
 
+from consensus_opt._prefix.ddp_start import unequal
 from consensus_opt._prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt._prefix.job import PrefixedJob
 from consensus_opt._prefix.notices import say_on_rank_0
@@ -28,7 +28,7 @@ from consensus_opt.integrations.fsdp_gradients import (
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.monitoring.run_log import RunLog
-from consensus_opt.transports.tensors import checksum, local
+from consensus_opt.transports.tensors import local
 
 _OTHER_PARALLELISM = (
     "under FSDP2 unless fully_shard has put all parameters on one mesh of all ranks, without "
@@ -166,14 +166,7 @@ def copy_first_replica(group: Any) -> None:
     """Broadcast those parameters of an HSDP group that differ between the replicas; collective."""
     replicas = group.mesh_info.replicate_process_group
     shards = [local(each.sharded_param) for each in group.fsdp_params]
-    shards = [each for each in shards if each.numel()]
-    if not shards:
-        return
-    own = torch.stack([checksum(each).to(group.device) for each in shards])
-    rows = [torch.empty_like(own) for _ in range(replicas.size())]
-    dist.all_gather(rows, own, replicas)
-    differs = (torch.stack(rows) != own).any(0).tolist()
-    for shard in compress(shards, differs):
+    for shard in unequal([each for each in shards if each.numel()], replicas, group.device):
         say_on_rank_0("FSDP's replicas have different weights, so the first broadcasts its own.")
         values = shard.to(group.device).contiguous()
         dist.broadcast(values, dist.get_global_rank(replicas, 0), replicas)

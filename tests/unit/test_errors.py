@@ -35,7 +35,8 @@ def test_the_wrong_kind_is_a_type_error(name: str, value: int) -> None:
 @pytest.mark.parametrize("name", MAKERS)
 @pytest.mark.parametrize("value", [0, -4])
 def test_the_wrong_number_is_a_value_error_that_says_what_to_write(name: str, value: int) -> None:
-    with pytest.raises(ValueError, match=rf"{name} is {value}; .* at least 1; write \w+\(.*\)"):
+    example = "period=4" if name == "period" else r"\w+\(.*\)"  # many recipes have a period
+    with pytest.raises(ValueError, match=rf"{name} is {value}; .* at least 1; write {example}"):
         MAKERS[name](value)
 
 
