@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from consensus_opt._auto import ladder, optimizers, wording
 from consensus_opt._auto.ladder import BACKWARD, FP32_BYTES, SIGN_BYTES, Job, Rung
-from consensus_opt.cli.cluster import LONG, Cluster
+from consensus_opt.cli.cluster import Cluster
 from consensus_opt.cli.units import scaled
 from consensus_opt.methods._auto import MAX_GAP
 
@@ -34,12 +34,11 @@ _SCRIPT_CHANGES = {
 }
 _WORTH_IT = 0.9
 """A change of the script is advised only if a step may then take less than this fraction."""
-_SLOW_START = 8
-"""About so many round trips pass until TCP's window has grown to a few megabytes."""
 _BOUNDS = (
     "These are bounds, and no predictions: the bytes divided by the bandwidth, as if they "
     "overlapped with all computation that allows it, and as if compressing them took no time. They "
-    "count one exchange in each step. With --method auto, or auto(), a job tries these methods, "
+    "count one exchange in each step. TCP may not fill a long link, which consensus-opt check "
+    "measures. With --method auto, or auto(), a job tries these methods, "
     "and keeps the fastest. Compare the loss of your own model in a short run."
 )
 
@@ -99,7 +98,7 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
             notes.append(_identical(cluster))
         notes.append(_setup(cluster, best.rung))
     notes.append(wording.of_risk(job.risk, MAX_GAP))
-    notes += [_round_trip(cluster, step), long_link(cluster, step), _BOUNDS]
+    notes += [_round_trip(cluster, step), _BOUNDS]
     filled = (fill(note, 80, break_on_hyphens=False) for note in notes)
     table = _table([*baselines, *ours.values()])
     verdict = _verdict(baselines[0], best)
@@ -120,7 +119,7 @@ def _baselines(cluster: Cluster, job: Job, step: float) -> list[Row]:
         widths[f"{cluster.baseline_name}, fp16 gradients"] = FP32_BYTES / 2 + gathered
     rows = []
     for name, width in widths.items():
-        sending = cluster.all_reduce(width * job.params) + cluster.cycle + cluster.slow_start
+        sending = cluster.all_reduce(width * job.params) + cluster.cycle
         rows.append(Row(name, job.sends(width), sending, step + max(0.0, sending - hidden)))
     return rows
 
@@ -193,23 +192,6 @@ def _round_trip(cluster: Cluster, step: float) -> str:
         f"accumulation make use of that time. So does round_trip="
         f"{math.ceil(cluster.round_trips / step)} of controlled_streaming(), at a higher loss."
     )
-
-
-def long_link(cluster: Cluster, step: float) -> str:
-    """Say what TCP may cost on a link that ``check`` has not measured."""
-    if cluster.flow is not None or cluster.latency < LONG:
-        return ""
-    notes = []
-    if cluster.rate(cluster.gpus) < cluster.bandwidth:
-        flow = scaled(8 * cluster.rate(1), "bit/s")
-        notes += [f"With Linux's default buffers, one TCP flow carries only {flow} on this link."]
-    if not cluster.slow_start and _SLOW_START * 2 * cluster.latency > (1 - _WORTH_IT) * step:
-        notes += [
-            "The bounds assume net.ipv4.tcp_slow_start_after_idle=0; with Linux's default, "
-            "TCP starts slowly in each round."
-        ]
-    measure = "consensus-opt check measures that, and prints the settings that help."
-    return " ".join([*notes, measure]) if notes else ""
 
 
 def _table(rows: list[Row]) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 
 from consensus_opt._auto.ladder import Link
@@ -13,10 +12,6 @@ BASELINES = {
     "horovod": "Horovod's all-reduce",
     "mpi": "MPI's all-reduce",
 }
-LONG = 0.0005
-"""The latency from which a link is taken for TCP; a shorter one may be RDMA, without a window."""
-_WINDOW = 3e6
-"""The most bytes that a TCP flow sends in a round trip, with Linux's default buffer of 4 MB."""
 _HOROVOD_CYCLE, _HOROVOD_CROSSINGS = 0.001, 3
 """An operation waits for a cycle: its seconds, and its latencies for each node (a ring)."""
 
@@ -28,8 +23,6 @@ class Cluster:
     Under every engine a node is one worker. What happens inside it is part of a step on one node.
 
     Attributes:
-        flow: The bytes/s of one TCP flow; by default what Linux's buffers allow at this latency.
-        slow_start: The seconds that a message which fills the link loses after a step of silence.
         is_sharded: Whether the ranks of a node shard the model, as with FSDP or ZeRO.
         through_horovod: Whether Horovod's own transport carries the rounds, in place of gloo.
         is_elastic: Whether nodes may join and leave during the training.
@@ -42,8 +35,6 @@ class Cluster:
     bandwidth: float
     latency: float
     engine: str = "torch"
-    flow: float | None = None
-    slow_start: float = 0.0
     is_sharded: bool = False
     through_horovod: bool = False
     is_elastic: bool = False
@@ -93,14 +84,9 @@ class Cluster:
 
     @property
     def link(self) -> Link:
-        """The link of our messages, which have a flow from each rank to each other node."""
-        return Link(self.rate(self.gpus * (self.nodes - 1)), self.round_trips + self.slow_start)
-
-    def rate(self, flows: int) -> float:
-        """Return the bytes/s that so many flows of a node carry together."""
-        by_window = _WINDOW / (2 * self.latency) if self.latency >= LONG else math.inf
-        return min(self.bandwidth, flows * (self.flow or by_window))
+        """The link of our messages."""
+        return Link(self.bandwidth, self.round_trips)
 
     def all_reduce(self, size: float) -> float:
-        """Return the seconds of a ring all-reduce of ``size`` bytes, with a flow for each rank."""
-        return 2 * (self.nodes - 1) * (self.latency + size / self.nodes / self.rate(self.gpus))
+        """Return the seconds of a ring all-reduce of ``size`` bytes."""
+        return 2 * (self.nodes - 1) * (self.latency + size / self.nodes / self.bandwidth)

@@ -78,8 +78,6 @@ class _Job(NamedTuple):
 @click.option("--params", required=True, help="Trainable parameters: 124M")
 @click.option("--bandwidth", required=True, help="Bandwidth of a node's link: 10Gbit")
 @click.option("--latency", default="50us", show_default=True, help="One-way latency.")
-@click.option("--flow", help="Bandwidth of one TCP flow: 5Gbit  [default: 3 MB in a round trip]")
-@click.option("--slow-start", help="What a message loses after a pause: 700ms  [default: nothing]")
 @click.option("--step-time", required=True, help="Time of a training step on one node: 250ms")
 def show_plan(
     nodes: int,
@@ -91,8 +89,6 @@ def show_plan(
     offload: bool,
     cpu: bool,
     optimizer: str | None,
-    flow: str | None,
-    slow_start: str | None,
     **texts: str,
 ) -> None:
     """Compute a bound on each method's step, and show how to start the best.
@@ -104,17 +100,13 @@ def show_plan(
             --params 25.6M --step-time 70ms --optimizer sgd
     """  # noqa: D301
     link = units.bandwidth(texts["bandwidth"]), units.duration(texts["latency"])
-    tcp = (
-        None if flow is None else units.bandwidth(flow),
-        0.0 if slow_start is None else units.duration(slow_start),
-    )
     params = units.count(texts["params"])
     step = units.duration(texts["step_time"])
     job = _Job(sharded, elastic, offload, cpu)
     if through_horovod and engine != "horovod":
         raise click.UsageError("--through-horovod needs --engine horovod; add that.")
     job.check(engine)
-    cluster = Cluster(nodes, gpus, *link, engine, *tcp, through_horovod=through_horovod)
+    cluster = Cluster(nodes, gpus, *link, engine, through_horovod=through_horovod)
     click.echo(advice.advise(job.on(cluster), params, step, optimizer))
 
 
@@ -168,7 +160,7 @@ def _plan(
 ) -> str:
     link = found.link or Link(math.inf, 0.0)
     nodes, gpus = len(found.nodes), len(found.nodes[0])
-    measured = link.bandwidth, link.latency, engine, link.flow, link.slow_start
+    measured = link.bandwidth, link.latency, engine
     through_horovod = found.backend == check.THROUGH_HOROVOD
     cluster = job.on(Cluster(nodes, gpus, *measured, through_horovod=through_horovod))
     if cluster.nodes == 1:
@@ -181,10 +173,7 @@ def _plan(
         f"consensus-opt plan --nodes {cluster.nodes} --gpus {cluster.gpus} --engine {engine}"
         + "".join(f" --{flag}" for flag, is_set in job._asdict().items() if is_set)
         + " --through-horovod" * cluster.through_horovod,
-        f"--bandwidth {8e-6 * link.bandwidth:.1f}Mbit --flow {8e-6 * link.flow:.1f}Mbit "
-        f"--latency {1e6 * link.latency:.1f}us"
-        + f" --slow-start {1e3 * link.slow_start:.1f}ms"
-        * bool(link.slow_start),
+        f"--bandwidth {8e-6 * link.bandwidth:.1f}Mbit --latency {1e6 * link.latency:.1f}us",
         "--params 124M --step-time 500ms" + f" --optimizer {optimizer}" * bool(optimizer),
     ]
     command = " \\\n        ".join(lines)

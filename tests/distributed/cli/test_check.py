@@ -127,7 +127,7 @@ def test_on_a_long_link_it_finds_slow_start_and_a_small_buffer() -> None:
     ]
     (latency,) = re.findall(r"--latency (\S+)", shown)
     assert round(0.1 / units.duration(latency)) == 2, "a latency is one way"
-    (command,) = re.findall(r"consensus-opt (plan .*--slow-start .*500ms)", shown, re.S)
+    (command,) = re.findall(r"consensus-opt (plan .*--latency .*500ms)", shown, re.S)
     assert main(command.replace("\\", "").split()) == 0
 
 

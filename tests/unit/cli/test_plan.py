@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 import re
 import shlex
 from collections.abc import Callable
@@ -306,7 +305,7 @@ def test_no_step_on_the_simulated_gpu_is_below_its_bound() -> None:
 
 
 def test_no_round_is_shorter_than_the_round_trip() -> None:
-    where = replace(cluster(10), latency=2.0, flow=math.inf)
+    where = replace(cluster(10), latency=2.0)
     assert min(bounds(where).values()) > 4
     assert "round trip of 4 s, each step takes at least 4 s" in said(where)
     assert "round_trip=4 of controlled_streaming()" in said(where)

@@ -1,14 +1,12 @@
-"""Long links: the settings that ``check`` advises, and what ``plan`` expects of TCP."""
+"""Long links: the settings that ``check`` advises."""
 
 from __future__ import annotations
 
 import re
-from dataclasses import replace
 
 import pytest
 
-from consensus_opt.cli import main, tcp
-from consensus_opt.cli.cluster import Cluster
+from consensus_opt.cli import tcp
 from consensus_opt.cli.link import Link
 
 GBIT = 1e9 / 8
@@ -28,7 +26,6 @@ FILLED = Link(GBIT, 0.05, 8, 0.24 * GBIT)
 POLICED = Link(10 * GBIT, 1e-4, 2, 5 * GBIT)
 """A cloud limits each flow."""
 SOCKETS = ["NCCL_SOCKET_NTHREADS", "NCCL_NSOCKS_PERTHREAD"]
-FAR = Cluster(2, 1, GBIT, 0.05)
 
 
 @pytest.mark.parametrize(
@@ -54,48 +51,3 @@ def test_only_settings_that_would_help_are_advised(
     shown = tcp.advice(link, ranks, over_nccl)
     assert re.findall(r"(\w+)=", shown) == advised
     assert bool(shown) == bool(advised)
-
-
-@pytest.mark.parametrize(
-    ("cluster", "seconds"),
-    [
-        (FAR, 1.0),
-        (replace(FAR, gpus=2), 0.5),
-        (replace(FAR, gpus=8), 0.24),
-        (replace(FAR, nodes=3), 4 / 3 * 0.5),
-        (replace(FAR, flow=GBIT), 0.24),
-        (replace(FAR, latency=1e-4, flow=GBIT / 2), 0.48),
-        (replace(FAR, latency=1e-4, bandwidth=400 * GBIT), 0.0006),
-    ],
-)
-def test_each_flow_carries_one_window_in_a_round_trip(cluster: Cluster, seconds: float) -> None:
-    """The message has 30 MB, which are ten windows."""
-    assert 30e6 * 2 * (cluster.nodes - 1) / cluster.nodes / cluster.link.bandwidth == pytest.approx(
-        seconds
-    )
-
-
-def test_slow_start_delays_a_message() -> None:
-    assert replace(FAR, slow_start=0.7).link.latency == pytest.approx(0.1 + 0.7)
-
-
-def test_the_baseline_has_the_same_limit() -> None:
-    assert FAR.all_reduce(30e6) == pytest.approx(1.0 + 0.1)
-
-
-@pytest.mark.parametrize(
-    ("options", "notes"),
-    [
-        ("--nodes 2 --latency 50ms", ["240 Mbit/s", "tcp_slow_start_after_idle"]),
-        ("--nodes 2 --latency 50ms --gpus 8", ["tcp_slow_start_after_idle"]),
-        ("--nodes 2 --latency 50ms --slow-start 700ms", ["240 Mbit/s"]),
-        ("--nodes 2 --latency 50ms --flow 1Gbit", []),
-        ("--nodes 2 --latency 1ms", []),
-    ],
-)
-def test_plan_says_what_it_assumes_of_a_long_link(
-    options: str, notes: list[str], capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert main(f"plan --bandwidth 1Gbit --params 124M --step-time 1s {options}".split()) == 0
-    shown = " ".join(capsys.readouterr().out.split())
-    assert re.findall("240 Mbit/s|tcp_slow_start_after_idle", shown) == notes
