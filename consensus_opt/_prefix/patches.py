@@ -1,4 +1,4 @@
-"""What ``consensus-opt run`` changes in a process that trains; ``patching.py`` has the list.
+"""What ``consensus-opt run`` changes in a process that trains; CONTRIBUTING.md has the list.
 
 Each library has its own module, and ``job.py`` holds what they share. A method that the
 script sets up itself takes precedence. If the command has no effect, one line says why.

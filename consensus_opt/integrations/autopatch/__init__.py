@@ -1,3 +1,3 @@
-"""All that ``import consensus_opt`` changes in other libraries; ``patching.py`` has the list."""
+"""All that ``import consensus_opt`` changes in other libraries; CONTRIBUTING.md has the list."""
 
 from consensus_opt.integrations.autopatch import deepspeed, huggingface  # noqa: F401
