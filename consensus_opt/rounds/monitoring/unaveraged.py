@@ -74,7 +74,8 @@ def check(context: Context, before: Named) -> Named:
         raise RuntimeError(
             f"{len(trained)} parameters of the model train and are in no round, so that workers "
             f"would drift apart in them: {', '.join(trained[:5])}. Wrap each optimizer in a "
-            "ConsensusOptimizer; for a rank's own experts write parameter.allreduce = False"
+            "ConsensusOptimizer; for a rank's own experts write parameter.allreduce = False, and "
+            "for parameters that no optimizer trains requires_grad_(False)"
         )
     return now
 
