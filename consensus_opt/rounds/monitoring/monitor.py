@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
 from multiprocessing.util import Finalize
@@ -65,6 +66,7 @@ class Monitor:
         self.data_skew = _data_skew.DataSkew()
         self.risk = Risk.NONE
         self.checks_unaveraged = True
+        self._distances: deque[float] = deque(maxlen=16)  # in the latest streamed rounds
         self._norms = Named()
         self._first: RoundRecord | None = None  # the exchanges so far of a round that repeats them
         self._limited = 0  # the control's count of limited steps, after the last exchange
@@ -98,6 +100,7 @@ class Monitor:
         """Go on under a new method, and forget what was measured of the old one."""
         self.waited = 0.0
         self._first = None
+        self._distances.clear()
         self.data_skew = _data_skew.DataSkew()
         self.risk = Risk.NONE
         self.saves.are_workers_equal = not context.has_rounds
@@ -175,7 +178,12 @@ class Monitor:
         if not may_fall_back(context.method):
             return
         self.risk = max(self.risk, measured.risk)
-        if self.data_skew.is_certain:
+        # Workers that are apart have other gradients even on the same data, and those draw them
+        # together. Data that differ keep them apart.
+        distances = self._distances
+        distances.append(measured.reading.distance)
+        are_closing = len(distances) == distances.maxlen and distances[-1] < distances[0] / 2
+        if not are_closing and self.data_skew.is_certain:
             context.diagnostics.risks.add(Risk.DATA)
         if state.steering.limited >= _PATIENCE and _has_default_limit(context):
             context.diagnostics.risks.add(Risk.DISTANCE)

@@ -112,6 +112,22 @@ def test_shuffled_data_of_one_output_keep_streaming(seed: int) -> None:
     assert workers.optimizer.method == streaming()
 
 
+@pytest.mark.parametrize(("workers", "inputs"), [(2, 4), (2, 64), (8, 16)])
+@pytest.mark.parametrize("bias", [0, 0.1])
+def test_a_regression_with_little_noise_ends_it_only_if_the_data_differ(
+    workers: int, inputs: int, bias: float
+) -> None:
+    """Near the optimum, the gradients deviate mostly because the workers' weights do."""
+    torch.manual_seed(0)
+    truth = torch.randn(inputs, 1) + bias * torch.randn(workers, inputs, 1)
+    method = controlled_streaming()
+    job = Simulation(nn.Linear(inputs, 1), workers, method, loss=nn.functional.mse_loss)
+    for _ in range(70):
+        x = torch.randn(workers, 256, inputs)
+        job.step(x, x @ truth + 0.01 * torch.randn(workers, 256, 1))
+    assert job.optimizer.method == (quantized_gradients() if bias else method)
+
+
 @pytest.mark.parametrize(
     "method", [dppf(stream=True), gossip_sgd("ring"), local_sgd(4)], ids=lambda each: each.name
 )
