@@ -53,7 +53,7 @@ class Diagnostics:
             None before the first one.
         notes: What :meth:`note` has got for the next header: warnings and a checksum.
         request: What the next header has in its field of that name.
-        has_gradient: Whether each parameter that no round averages has had a gradient, by name.
+        examined: The names of the parameters that no round averages, and that have changed.
         rescaled: How the optimizer's settings have been changed so far.
         routine_level: The level of the lines that each optimizer with these settings would log.
     """
@@ -67,7 +67,7 @@ class Diagnostics:
         self.are_averaged: bool | None = None
         self.notes: tuple[dict[str, str], int] = {}, 0
         self.request = 0
-        self.has_gradient: dict[str, bool] = {}
+        self.examined: set[str] = set()
         self.rescaled = Rescaled()
         self._warned: set[str] = set()
         self._slow = SlowRanks()

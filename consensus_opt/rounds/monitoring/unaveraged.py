@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from itertools import compress
-from typing import Any
 
 import torch
+from torch.optim import Optimizer
 
 from consensus_opt._advice import advice
+from consensus_opt.patching import instances
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.parameters import Named, is_statistic
 from consensus_opt.transports.tensors import checksum, has_mean, local
@@ -21,19 +21,10 @@ def norms(context: Context) -> Named:
     own = {id(p) for model in context.inventory.models[:1] for p in model.parameters()}
     untrained = context.inventory.untrained().items()
     found = {name: p for name, p in untrained if p.requires_grad and id(p) in own and has_mean(p)}
-    has_gradient = context.diagnostics.has_gradient
-    for name in found.keys() - has_gradient.keys():
-        has_gradient[name] = False
-        register: Any = found[name].register_post_accumulate_grad_hook
-        register(partial(_note_gradient, has_gradient, name))
     return {
         name: torch.linalg.vector_norm(local(t), dtype=torch.promote_types(t.dtype, torch.float32))
         for name, t in (found | other_buffers(context)).items()
     }
-
-
-def _note_gradient(has_gradient: dict[str, bool], name: str, _: object) -> None:
-    has_gradient[name] = True
 
 
 def other_buffers(context: Context) -> Named:
@@ -55,7 +46,7 @@ def check(context: Context, before: Named) -> Named:
     """Look for unaveraged tensors that have changed; return the ``norms`` for the next check.
 
     Raises:
-        RuntimeError: If they are parameters with gradients. Those without are moving averages.
+        RuntimeError: If an optimizer without a wrapper holds them.
     """
     now = norms(context)
     if not now:
@@ -69,15 +60,32 @@ def check(context: Context, before: Named) -> Named:
         # Masks that prune the same share have the same norm.
         values = [f"{now[n].item():.5g} {checksum(local(buffers[n]) == 0)}" for n in learning]
         context.diagnostics.note("learning buffers", learning_buffers(learning), values)
-    trained = [name for name in changed if context.diagnostics.has_gradient.get(name)]
-    if trained and context.transport.size > 1:
+    examined = context.diagnostics.examined
+    if context.transport.size > 1 and (new := set(changed) - buffers.keys() - examined):
+        examined |= new
+        _check_parameters(context, sorted(new))
+    return now
+
+
+def _check_parameters(context: Context, names: Sequence[str]) -> None:
+    """Find out why these parameters change; a load or a moving average is harmless."""
+    parameters = context.inventory.untrained()
+    groups = (
+        group for each in instances(Optimizer) for group in vars(each).get("param_groups", ())
+    )
+    held = {id(p) for group in groups for p in group["params"]}
+    if trained := [name for name in names if id(parameters[name]) in held]:
         raise RuntimeError(
             f"{len(trained)} parameters of the model train and are in no round, so that workers "
             f"would drift apart in them: {', '.join(trained[:5])}. Wrap each optimizer in a "
-            "ConsensusOptimizer; for a rank's own experts write parameter.allreduce = False, and "
-            "for parameters that no optimizer trains requires_grad_(False)"
+            "ConsensusOptimizer; for a rank's own experts write parameter.allreduce = False"
         )
-    return now
+    if written := [name for name in names if parameters[name].grad is not None]:
+        context.diagnostics.warn_once(
+            "unaveraged",
+            f"parameters that no optimizer holds have changed: {', '.join(written[:5])}. No round "
+            "averages them; if you train them by hand, give them to the wrapped optimizer",
+        )
 
 
 def learning_buffers(names: Sequence[str]) -> str:

@@ -122,6 +122,17 @@ def parameters_that_train_in_no_round_are_refused(rank: int) -> None:
 
 
 @CHECKS.add
+def a_backbone_outside_of_the_optimizer_may_be_loaded(rank: int) -> None:
+    model = mlp()
+    optimizer = wrap(model[2].parameters(), local_sgd(1), model=model)
+    step_all(model, [optimizer], rank, steps=1)
+    model[0].load_state_dict(mlp(seed=5)[0].state_dict())
+    with pytest.warns(UserWarning, match="no optimizer holds have changed: 0.bias, 0.weight"):
+        step_all(model, [optimizer], rank)
+    assert optimizer.rounds == 4
+
+
+@CHECKS.add
 def a_target_network_inside_the_model_needs_no_wrapper(rank: int) -> None:
     online, target = mlp(), mlp()
     optimizer = wrap(online.parameters(), local_sgd(2), model=nn.ModuleList([online, target]))
