@@ -20,6 +20,7 @@ from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.cli._verify import common_model, prefix, scripts, unedited
 from consensus_opt.cli._verify.job import VerifyJob
 from consensus_opt.cli._verify.model import CPU
+from tests.support.as_named import as_named
 from tests.support.harness import run_ranks
 
 LOOKS = partial(common_model.check, kind=scripts.Script)
@@ -77,6 +78,7 @@ FAULTS = {
 }
 
 
+@as_named()  # as in the command, whose ranks have targets of their own
 def with_each_fault(_: int) -> dict[str, str]:
     job = replace(VerifyJob(CPU, 60), world=TorchTransport())
     assert not prefix.check_command(job)
