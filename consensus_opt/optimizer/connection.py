@@ -15,8 +15,8 @@ from consensus_opt.optimizer.wrapper import Wrapper
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.transports.transport import Transport
 
-_HAS_ROUNDS: Any = WeakIdKeyDictionary()
-"""For each inner optimizer, whether its latest method lets the workers differ."""
+_ROUNDS_OF: Any = WeakIdKeyDictionary()
+"""For each inner optimizer, "script" or "prefix" if its latest method lets the workers differ."""
 
 
 class Connection(Wrapper):
@@ -95,15 +95,16 @@ class Connection(Wrapper):
         keeper.route.transport = transport
         keeper.route_gradients()
 
-    def _follows_rounds(self) -> bool:
-        """Tell whether an earlier wrapper of the inner optimizer has let the workers differ."""
-        return isinstance(self._inner, Optimizer) and _HAS_ROUNDS.get(self._inner, False)
+    def _earlier_rounds(self) -> str:
+        """Return whose earlier wrapper of the inner optimizer has let the workers differ."""
+        return _ROUNDS_OF.get(self._inner, "") if isinstance(self._inner, Optimizer) else ""
 
     def _note_method(self) -> None:
         """Leave word for a later wrapper of the inner optimizer."""
         context = self._keeper.context
         if context.transport.size > 1 and isinstance(self._inner, Optimizer):
-            _HAS_ROUNDS[self._inner] = context.has_rounds
+            owner = "script" if self._is_scripts_own else "prefix"
+            _ROUNDS_OF[self._inner] = owner if context.has_rounds else ""
 
     def _find_transport(self) -> Transport:
         own = self._keeper.workers.find_transport(self._timeout, self._replica_size)

@@ -121,8 +121,8 @@ class ConsensusOptimizer(MethodChanges):
         self._keeper.monitor.sinks = as_sinks(telemetry)
         self._connect(transport or self._find_transport(), shards, is_default=transport is None)
         context = self._keeper.context
-        follows_rounds = context.transport.size > 1 and self._follows_rounds()
-        if follows_rounds:
+        earlier_rounds = self._earlier_rounds() if context.transport.size > 1 else ""
+        if earlier_rounds:
             self._keeper.are_identical = False
         holds_only_private = transport is not None and not context.inventory.shared()
         if self._shards > 1 or (holds_only_private and self._keeper.route.watch is None):
@@ -139,13 +139,16 @@ class ConsensusOptimizer(MethodChanges):
             self._load_own(carried)  # the optimizer was loaded before it was wrapped
             state_dicts.reassign(carried, self._keeper)
             warn_of_lost_state(self._keeper.context, carried["worker"])
-        self._start(follows_rounds)
+        self._start(earlier_rounds)
 
-    def _start(self, follows_rounds: bool) -> None:
+    def _start(self, earlier_rounds: str) -> None:
         """Compare the ranks, and give them rank 0's values; collective."""
         keeper = self._keeper
         untrained = self._untrained(self.models)
-        is_ambiguous = follows_rounds and keeper.broadcast is Broadcast.DEFAULT
+        if earlier_rounds == "prefix":  # the script has believed in one model
+            keeper.checks.start([])
+            self.mean_model.synchronize("average")
+        is_ambiguous = earlier_rounds == "script" and keeper.broadcast is Broadcast.DEFAULT
         values = keeper.start_values(untrained) if keeper.broadcast else []
         keeper.checks.start(values, refusal=_LEFT_APART if is_ambiguous else "")
         keeper.start_local([*keeper.context.engine.start_values(), *untrained])
