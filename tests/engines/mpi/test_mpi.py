@@ -437,7 +437,7 @@ def test_R048_a_wrong_address_is_named_with_rank_and_size(two: Results) -> None:
 def test_without_mpi4py_the_error_says_what_to_install() -> None:
     error = error_of(
         "import sys; sys.modules['mpi4py'] = None\n"
-        "import consensus_opt.integrations as found\n"
+        "import consensus_opt.backends.detect as found\n"
         "assert found.find_transport(1.0).size == 1\n"
         "import os; os.environ.update(OMPI_COMM_WORLD_RANK='0', OMPI_COMM_WORLD_SIZE='2')\n"
         "found.find_transport(1.0)"
@@ -453,7 +453,7 @@ def test_a_launcher_of_another_mpi_than_mpi4pys_is_refused() -> None:
     error = error_of(
         "import os; os.environ.update(PMI_RANK='0', PMI_SIZE='2')\n"
         "from mpi4py import MPI\n"  # which ours does not start in a child process
-        "import consensus_opt.integrations as found\n"
+        "import consensus_opt.backends.detect as found\n"
         "found.find_transport(1.0)"
     )
     assert "started 2 processes (PMI_SIZE), and mpi4py sees only this one" in error
