@@ -79,7 +79,7 @@ def read(
         return attempt(given)
     except Refusal as refusal:
         if not refusal.given and not refusal.advice:
-            refusal.given = _at_fault(given, attempt)
+            refusal.given, refusal.advice = _at_fault(given, attempt, validation.EXAMPLES)
         raise
 
 
@@ -97,11 +97,15 @@ def _recipe(name: object) -> Callable[..., Method]:
     return known[squeezed(name)]
 
 
-def _at_fault(given: Settings, attempt: Callable[[Settings], object]) -> Settings:
-    """Return each argument without which the others are taken; if there is none, all of them."""
+def _at_fault(given: Settings, attempt: Any, examples: Settings) -> tuple[Settings, Settings]:
+    """Return the arguments that have to go, or else one that an example cures, and that example."""
     found = {}
     for key, value in given.items():
         with suppress(Refusal):
             attempt({name: each for name, each in given.items() if name != key})
             found[key] = value
-    return found or given
+    for key in () if found else sorted(given.keys() & examples.keys()):
+        with suppress(Refusal):
+            attempt(given | {key: examples[key]})
+            return {key: given[key]}, {key: examples[key]}
+    return found or given, {}

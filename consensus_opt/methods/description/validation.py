@@ -47,7 +47,7 @@ _FAMILIES: dict[Any, tuple[type, ...]] = {
 }
 """The base classes for the annotations that are no base class themselves."""
 _WORDS = {squeezed(word): word for word in (*method.POLICIES, *KINDS, "link", "node")}
-_EXAMPLES = {
+EXAMPLES = {
     "period": 4,
     "topology": "ring",
     "until": 1000,
@@ -102,7 +102,7 @@ def checked(function: Any, given: Settings, **others: Any) -> dict[str, Any]:
 
 
 def _advice(key: str, defaults: dict[str, Any]) -> dict[str, Any]:
-    example = _EXAMPLES.get(key, defaults.get(key))
+    example = EXAMPLES.get(key, defaults.get(key))
     return {key: example} if isinstance(example, int | float | str) else {}
 
 
