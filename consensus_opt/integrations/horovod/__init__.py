@@ -23,6 +23,7 @@ from consensus_opt.integrations.horovod._state import broadcast_parameters, broa
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers
+from consensus_opt.optimizer.arguments import check_kinds
 from consensus_opt.optimizer.split_models import refuse_split_model
 from consensus_opt.patching import find_caller
 from consensus_opt.transports import Transport
@@ -113,6 +114,7 @@ class DistributedOptimizer(ConsensusOptimizer):
     ) -> None:
         self._is_scripts_own = options.pop("_is_scripts_own", True)  # only for consensus-opt run
         refuse_gradient_options(compression, op, gradient_predivide_factor, method)
+        check_kinds(optimizer, method, model=None, transport=None, shards=None, replica_size=None)
         engine = HorovodEngine(optimizer, named_parameters or ())
         if isinstance(transport, Transport):
             options["replica_size"] = replica_size  # ConsensusOptimizer refuses both together
