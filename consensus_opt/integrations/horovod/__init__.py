@@ -22,8 +22,8 @@ from consensus_opt.integrations.horovod._options import is_quantized, refuse_gra
 from consensus_opt.integrations.horovod._state import broadcast_parameters, broadcast_state, follow
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
-from consensus_opt.optimizer.mean_model.batch_norm import Buffers
 from consensus_opt.optimizer.arguments import check_kinds
+from consensus_opt.optimizer.mean_model.batch_norm import Buffers
 from consensus_opt.optimizer.split_models import refuse_split_model
 from consensus_opt.patching import find_caller
 from consensus_opt.transports import Transport
