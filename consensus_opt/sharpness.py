@@ -302,6 +302,7 @@ class _Mean:
         with ExitStack() as restored, torch.no_grad():
             with self._optimizer.mean_model.exactly():
                 self._optimizer.mean_model.put_in_place(buffers, restored, warns=False)
+            self._optimizer.workers.diagnostics.watch(None)  # the ranks now differ on purpose
             held = [*self._x.tensors, *(p for model in models for p in model.parameters())]
             for tensor in held:
                 restored.callback(setattr, tensor, "grad", tensor.grad)
