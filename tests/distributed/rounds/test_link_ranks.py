@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
@@ -15,7 +16,6 @@ import torch.distributed as dist
 from torch import nn
 
 from consensus_opt import ConsensusOptimizer, RoundRecord, controlled_streaming
-from consensus_opt._log import LOG
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from consensus_opt.methods._link import RoundTimes
 from consensus_opt.rounds._link_timer import TimedRound
@@ -80,7 +80,8 @@ def connect(ranks_per_worker: int) -> Any:
 
 def follow(rank: int, ranks_per_worker: int, options: dict[str, Any]) -> dict[str, Any]:
     transport = connect(ranks_per_worker)
-    with given_link(rank, ranks_per_worker) as link, mock.patch.object(LOG, "warning") as warning:
+    with given_link(rank, ranks_per_worker) as link, warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
         training = Training(transport, **options)
         found = {"fast": training.train(15)}
         link.bandwidth = SLOW
@@ -95,7 +96,7 @@ def follow(rank: int, ranks_per_worker: int, options: dict[str, Any]) -> dict[st
         found["freed"] = training.train(10)
         with training.optimizer.join():
             found["joined"] = training.train(10)
-    return found | {"log": [each.args[0] % each.args[1:] for each in warning.call_args_list]}
+    return found | {"log": [text for each in caught if "budget" in (text := str(each.message))]}
 
 
 @pytest.mark.parametrize(
@@ -106,15 +107,15 @@ def test_ranks_decide_alike_and_follow_the_link_across_a_resume(
     ranks: int, ranks_per_worker: int, trips: int, options: dict[str, Any]
 ) -> None:
     first, *others = run_ranks(ranks, follow, ranks_per_worker, options)
-    (line,) = (each for each in first.pop("log") if "budget" in each)
-    assert "rounds get 80 kbit/s with a round trip of 5 ms, and a step takes 100 ms" in line
+    hidden = 0.8 * STEP - trips * ROUND_TRIP
+    (line,) = first.pop("log")
+    assert f"within the link's budget of {SLOW * hidden:.0f} bytes" in line
     for other in others:
         assert not other["log"]
         for name, records in first.items():
             assert [(r.share, r.budget) for r in records] == [
                 (r.share, r.budget) for r in other[name]
             ]
-    hidden = 0.8 * STEP - trips * ROUND_TRIP
     settled = {
         "fast": (first["fast"][10:], FAST * hidden),
         "slow": (first["slow"][5:], SLOW * hidden),
