@@ -89,13 +89,6 @@ def grid_for(size: int, columns: int, most_runs: int) -> Grid | None:
     return min(grids, key=largest_cell)
 
 
-def header_rows(size: int, columns: int, most_runs: int) -> int:
-    """Return the header rows in all runs of a matrix that has several rows of whole blocks."""
-    grid = grid_for(size, columns, most_runs)
-    bands = most_runs if grid is None else grid.bands
-    return bands * ceil_div(columns, BLOCK)
-
-
 def _contiguous(whole: Run, blocks: range) -> Run:
     start = min(whole.size, blocks.start * BLOCK)
     stop = min(whole.size, blocks.stop * BLOCK)

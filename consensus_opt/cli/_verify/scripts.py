@@ -6,7 +6,6 @@ shared file system. Their calls are collective, but see ``may_look_alone``.
 
 from __future__ import annotations
 
-import io
 import json
 import math
 import tempfile
@@ -23,6 +22,7 @@ from consensus_opt.cli._verify.model import CPU, LOSS_SCALE, PASSES, Model, Task
 from consensus_opt.integrations.deepspeed import _library as library
 from consensus_opt.integrations.deepspeed import consensus_of
 from consensus_opt.patching import patched
+from consensus_opt.transports import plain_values
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 
 _WRITTEN_STEP = 7
@@ -259,10 +259,4 @@ class DeepSpeedScript(Script):
 
 def from_rank_0(job: VerifyJob, value: Any) -> Any:
     """Return what rank 0 would write with ``torch.save``, as each rank would load it."""
-    file = io.BytesIO()
-    torch.save(value, file)
-    size = int(gather_numbers(job.world, [file.tell()])[0])
-    content = bytearray(file.getvalue()[:size].ljust(size))
-    data = torch.frombuffer(content, dtype=torch.uint8).to(job.device)
-    job.world.broadcast(data)
-    return torch.load(io.BytesIO(data.cpu().numpy().tobytes()), "cpu", weights_only=True)
+    return plain_values.all_gather(job.world.gather, value)[0]

@@ -23,7 +23,7 @@ from consensus_opt.backends.horovod import allgather_values, hvd
 from consensus_opt.checkpoint.files import allowing_numpy
 from consensus_opt.optimizer import ConsensusOptimizer, state_dicts
 from consensus_opt.patching import patched
-from consensus_opt.rounds.extensions.control_variates import MEAN, STEPS, VARIATE
+from consensus_opt.rounds.extensions import control_variates
 from consensus_opt.transports import plain_values
 
 OPTIMIZERS: WeakSet[ConsensusOptimizer] = WeakSet()
@@ -104,14 +104,10 @@ def _broadcast_saved(state: dict[str, Any], root: int) -> io.BytesIO:
 
 def _load_inner(optimizer: ConsensusOptimizer, state: dict[str, Any]) -> None:
     """Load the inner optimizer, and keep the control variates that the method stores in it."""
-    engine = optimizer.workers.engine
-    names = VARIATE, MEAN, STEPS
-    own = {p: {n: held[n] for n in names} for p, held in engine.state.items() if VARIATE in held}
+    own = control_variates.of(optimizer.workers.engine.state)
     optimizer.inner.load_state_dict(state_dicts.in_own_order(state, optimizer._keeper))
     state_dicts.take_carried(optimizer.inner)
-    for parameter, values in own.items():
-        if parameter in engine.state:
-            engine.state[parameter].update(values)
+    control_variates.restore(optimizer.workers.engine.state, own)
 
 
 def _register_handlers() -> None:
