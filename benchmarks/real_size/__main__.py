@@ -58,7 +58,10 @@ def run_missing_jobs(options: Namespace) -> None:
 
 def _needs_torchft(options: Namespace) -> bool:
     trains = {studies.FAR_TUNING, studies.FAR_LOSSES} & set(options.parts)
-    return (bool(trains) and jobs.TORCHFT in options.methods) or studies.FAR_CLOCK in options.parts
+    runs = store.read(options.json)
+    courses = [each for each in far_races.COURSES if each.task in options.tasks]
+    has_races = studies.FAR_CLOCK in options.parts and not all(each.timed(runs) for each in courses)
+    return (bool(trains) and jobs.TORCHFT in options.methods) or has_races
 
 
 def _run_missing_heats(options: Namespace, race: races.Race, cache: Path) -> None:
@@ -83,7 +86,7 @@ def _jobs_of(part: str, runs: Sequence[store.Run]) -> list[jobs.Job]:
     """Return the jobs of a part that run one by one. Those of a far link follow its race."""
     far = [found.race for course in far_races.COURSES if (found := course.timed(runs))]
     if part == studies.FAR_CLOCK:
-        return [race.job(each) for race in far for each in race.extrapolated]
+        return [race.job(each) for race in far for each in (*race.apart, *race.extrapolated)]
     if part == studies.FAR_LOSSES:
         return [job for race in far for job in race.loss_jobs()]
     return studies.PARTS[part]

@@ -42,9 +42,13 @@ class FarRace(Race):
             return replace(self.job(contender), seed=seed)
         return (FP32 if contender == FP16 else contender).job(self.task, seed)
 
+    @property
+    def contenders(self) -> list[Contender]:
+        """All but the job without a network."""
+        return [each for each in chain(self.apart, *self.heats, self.extrapolated) if each != ALONE]
+
     def loss_jobs(self) -> list[Job]:
-        contenders = [each for each in chain(*self.heats, self.extrapolated) if each != ALONE]
-        return [self.loss_job(each, seed) for seed in SEEDS for each in contenders]
+        return [self.loss_job(each, seed) for seed in SEEDS for each in self.contenders]
 
 
 @dataclass(frozen=True)
@@ -81,7 +85,7 @@ class Course:
             return ()
         if self.task != "gpt":
             return ALONE, far_rivals.LOW_RANK, self._stretched(runs, self.best(runs, best))
-        return ALONE, *far_rivals.OURS, *(self._stretched(runs, each) for each in best), FP16
+        return ALONE, far_rivals.LOW_RANK, *(self._stretched(runs, each) for each in best), FP16
 
     def races(self, runs: Sequence[Run]) -> dict[str, FarRace]:
         """Return the race for each processor whose pace is known.
@@ -93,9 +97,10 @@ class Course:
         whole = tuple(each for each in contenders if each not in short)
         size = _IN_MEMORY[self.task]
         heats = [whole[first : first + size] for first in range(0, len(whole), size)]
+        apart = [far_rivals.AUTO] if self.task == "gpt" and not self.round_trip else []
         return {
             run["processor"]: FarRace(
-                self.task, "torchrun", self._mbit(run), SEEDS[0], heats, short, course=self
+                self.task, "torchrun", self._mbit(run), SEEDS[0], heats, short, apart, course=self
             )
             for run in runs
             if heats and Job.of(run) == self.pace

@@ -73,8 +73,8 @@ class Result(NamedTuple):
 def results(runs: Sequence[Run], found: Timed) -> Iterator[Result]:
     """Yield the result of each contender that has a time and a loss."""
     race = found.race
-    for contender in chain(*race.heats, race.extrapolated):
-        if contender == ALONE or contender not in found.runs:
+    for contender in race.contenders:
+        if contender not in found.runs:
             continue
         losses = runs_of((race.loss_job(contender, seed) for seed in far_races.SEEDS), runs)
         baselines = runs_of((FP32.job(race.task, run["seed"]) for run in losses), runs)
@@ -120,7 +120,7 @@ def _name(contender: Contender) -> str:
 
 def overview(runs: Sequence[Run]) -> str:
     """Return each course's times to fp32's loss, and the losses and bytes of low-rank messages."""
-    names = [_name(each) for each in far_rivals.OURS] + [_NAMES[each] for each in _RIVALS]
+    names = [_name(far_rivals.LOW_RANK), *(_NAMES[each] for each in _RIVALS)]
     rows = []
     for course in COURSES:
         if found := course.timed(runs):
@@ -177,7 +177,7 @@ def _all_curves(by_name: dict[str, dict[int, float]], axes: Any) -> None:
 
 def _fastest_curves(by_name: dict[str, dict[int, float]], axes: Any) -> None:
     timed = {name: own for name, own in by_name.items() if name not in _EXTRAPOLATED}
-    _curves(timed, axes, "The fastest three, enlarged")
+    _curves(timed, axes, "The fastest, enlarged")
     axes.set_ylim(bottom=0)
 
 

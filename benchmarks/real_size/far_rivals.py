@@ -33,12 +33,13 @@ def _flags(**settings: object) -> str:
     return " ".join(f"--set {key}={json.dumps(value)}" for key, value in settings.items())
 
 
+AUTO = Contender("`auto`", "fp32", prefix="auto")
 LOW_RANK = Contender(
     'low rank, `max_bytes="link"`',
     "controlled_streaming",
     _flags(exact_mean=False, compress="low_rank", max_bytes="link"),
 )
-OURS = (LOW_RANK,)
+OURS = AUTO, LOW_RANK
 """They get no trials, and the same arguments behind every link. Like the rivals, they evaluate
 without an exact mean."""
 

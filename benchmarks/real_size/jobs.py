@@ -250,16 +250,11 @@ def run(job: Job, cache: Path) -> store.Run:
 
 
 def run_in_turns(jobs: Sequence[Job], cache: Path) -> list[store.Run]:
-    """Run jobs whose times are to be compared. They have to fit into memory together.
-
-    `auto` would count the turns of the others as its own steps. So if a job runs behind the prefix,
-    all turns end with an epoch, where a job ignores a long step anyway.
-    """
-    has_prefix = any(job.prefix for job in jobs)
+    """Run jobs whose times are to be compared. They have to fit into memory together."""
     with ThreadPoolExecutor(len(jobs)) as threads, ExitStack() as stack:
         folders = [Path(stack.enter_context(TemporaryDirectory(dir=cache))) for _ in jobs]
         running = [
-            stack.enter_context(_on_cluster(job, folder, threads, has_prefix))
+            stack.enter_context(_on_cluster(job, folder, threads))
             for job, folder in zip(jobs, folders, strict=True)
         ]
         turns.take_turns(running)
@@ -267,9 +262,7 @@ def run_in_turns(jobs: Sequence[Job], cache: Path) -> list[store.Run]:
 
 
 @contextmanager
-def _on_cluster(
-    job: Job, folder: Path, threads: Executor, pauses_after_epochs: bool
-) -> Iterator[turns.SuspendableJob]:
+def _on_cluster(job: Job, folder: Path, threads: Executor) -> Iterator[turns.SuspendableJob]:
     """Make the job's nodes. Its folder is inside the cache."""
     first, *others = commands(job, images_of(job, folder.parent), folder)
     if job.method == NO_NETWORK:  # each node prints its epochs, which could split a stamped line
@@ -280,17 +273,7 @@ def _on_cluster(
     with network.cluster(job.nodes, bandwidth, job.round_trip / 1000, folder.name) as nodes:
         environment = launch.write_ssh(folder, nodes) | ENVIRONMENT | _HOROVOD
         start = partial(threads.submit, launch.on_nodes, lines, folder, _TIMEOUT, **environment)
-        if pauses_after_epochs:
-            yield turns.SuspendableJob(nodes, start, partial(_has_saved, folder))
-        else:
-            yield turns.SuspendableJob(nodes, start)
-
-
-def _has_saved(folder: Path, since: float) -> bool:
-    """Tell whether a job has written a checkpoint; the package may rename files meanwhile."""
-    with suppress(FileNotFoundError):
-        return any(path.stat().st_mtime > since for path in folder.rglob("*.pt"))
-    return False
+        yield turns.SuspendableJob(nodes, start)
 
 
 def _result(job: Job, folder: Path, ended: turns.SuspendableJob) -> store.Run:

@@ -35,6 +35,7 @@ class Race:
     Attributes:
         heats: The groups of contenders that fit into memory together, and take turns.
         extrapolated: Contenders whose time the link alone decides. They run a few steps, apart.
+        apart: Contenders that time their own steps, and so run whole jobs without taking turns.
     """
 
     task: str
@@ -43,6 +44,7 @@ class Race:
     seed: int
     heats: Sequence[Heat]
     extrapolated: Sequence[Contender] = ()
+    apart: Sequence[Contender] = ()
 
     @property
     def title(self) -> str:

@@ -26,17 +26,10 @@ class SuspendableJob:
     Args:
         nodes: Its network namespaces.
         start: Starts its commands in the background.
-        may_pause: Tells whether a turn may end, given the time at which it could end first.
     """
 
-    def __init__(
-        self,
-        nodes: Sequence[str],
-        start: Callable[[], Future[Run]],
-        may_pause: Callable[[float], bool] = lambda _: True,
-    ) -> None:
+    def __init__(self, nodes: Sequence[str], start: Callable[[], Future[Run]]) -> None:
         self.nodes = nodes
-        self._may_pause = may_pause
         self._start = start
         self._outcome: Future[Run] | None = None
         self._turns: list[tuple[float, float]] = []
@@ -54,9 +47,6 @@ class SuspendableJob:
             network.send_signal(self.nodes, signal.SIGCONT)
         began = time.time()
         wait([self._outcome], seconds)
-        earliest = time.time()
-        while not (self._outcome.done() or self._may_pause(earliest)):
-            wait([self._outcome], _POLL)
         latest = time.time() + _OVERTIME
         while not self._outcome.done() and time.time() < latest:
             if not network.has_unsent_bytes(self.nodes):

@@ -106,7 +106,7 @@ def test_the_tables_charge_whole_jobs_and_the_steps_that_a_higher_loss_costs(
     runs.append(pace("any", 0.1))
     assert not far_report.times(runs, course)
     race = course.races(runs)["any"]
-    for contender in chain(*race.heats, race.extrapolated):
+    for contender in ALONE, *race.contenders:
         job = race.job(contender)
         step, fixed = (0.1, 2) if contender == ALONE else (0.15, 28)
         found = {"training": [step * job.iterations] * 4, "seconds": fixed + step * job.steps}
@@ -117,11 +117,12 @@ def test_the_tables_charge_whole_jobs_and_the_steps_that_a_higher_loss_costs(
             runs.append(asdict(job) | {"loss": (2.05, 2.15)[job.seed], "sent": 2 * MODEL})
     heading, _, *rows, fp16 = far_report.times(runs, course).splitlines()
     assert heading.startswith("| GPT, link 30 (measured: 30) |")
-    for contender, row in zip(course.contenders(runs)[1:-1], rows, strict=True):
+    for contender, row in zip(race.contenders[:-1], rows, strict=True):
         share = "1/960" if contender.method == jobs.TORCHFT else "1/240"
         figures = f"480 | +0.050, +0.150 | {share} | 1.50 | 2.00 | **{(28 + 1.5 * 72) / 50:.2f}**"
         assert row == f"| {contender.title} | {figures} |"
     assert fp16 == "| fp16 | 480 | +0.000, +0.000 | 1/2 | 1.50 | 2.00 | **2.00** |"
+    assert "| `auto` | 2.3 |\n" in far_report.headline(runs)
     assert "| SparseLoCo | 2.3 |\n" in far_report.headline(runs)
     assert "| DDP's fp16 hook | **1.7** |" in far_report.headline(runs)
     far_report.draw(tmp_path / "links.png", runs)
