@@ -13,7 +13,7 @@ from benchmarks.ladder.jobs import PHASE, Job
 from benchmarks.ladder.real import OPEN, RealTraining
 from benchmarks.ladder.simulated import SimulatedTraining
 from benchmarks.ladder.tables import FAR
-from consensus_opt import RoundRecord, quantized_gradients
+from consensus_opt import RoundRecord, auto, quantized_gradients
 from consensus_opt._auto.ladder import EXACT, FP32_BYTES, QUANTIZED_BYTES, Rung
 
 _AUTO_STEPS = 96
@@ -81,9 +81,13 @@ class _Race:
         """
         training = self._training
         self._begin()
+        begun = training.now()
+        training.optimizer.set_method(auto())  # it probes the link, which the start has to pay for
+        self._take(1)
+        start = training.now() - begun
         if self._job.fast_link:
-            return {"auto": training.slowest(self._take(_FLAPPING_STEPS)) / _FLAPPING_STEPS}
-        start = self._take(1)
+            seconds = start + self._take(_FLAPPING_STEPS - 1)
+            return {"auto": training.slowest(seconds) / _FLAPPING_STEPS}
         while not training.optimizer._tuner.is_settled and self._steps < _LONGEST_START:
             start += self._take(1)
         start_steps = self._steps

@@ -17,7 +17,7 @@ from torch.distributed.fsdp import fully_shard
 from benchmarks import network
 from benchmarks.ladder.jobs import MODELS, OPTIMIZERS, Job, Model
 from benchmarks.network import delay
-from consensus_opt import ConsensusOptimizer, RoundRecord, auto
+from consensus_opt import ConsensusOptimizer, RoundRecord, quantized_gradients
 from consensus_opt.integrations import deepspeed, fsdp
 
 _SLEEP = 0.12
@@ -100,6 +100,7 @@ class RealTraining:
 
     def _wrap(self, model: nn.Module) -> None:
         job = self._job
+        method = quantized_gradients()
         options: dict[str, Any] = {"telemetry": self.records.append}
         self._model: Any = model
         if job.engine == "ZeRO":
@@ -108,7 +109,7 @@ class RealTraining:
                 "gradient_accumulation_steps": job.passes,
                 "zero_optimization": {"stage": 2},
                 "zero_allow_untested_optimizer": True,
-                "consensus": {"method": "auto()", **options},
+                "consensus": {"method": "quantized_gradients", **options},
             }
             self._model, *_ = deepspeed.initialize(None, model, self._inner(model), config=config)
             self.optimizer: Any = deepspeed.consensus_of(self._model)
@@ -116,18 +117,18 @@ class RealTraining:
             mesh = init_device_mesh("cpu", (job.nodes, 1), mesh_dim_names=("replica", "shard"))
             for module in (*model.children(), model):
                 fully_shard(module, mesh=mesh["shard"])
-            self.optimizer = fsdp.consensus(model, self._inner(model), auto(), mesh, **options)
+            self.optimizer = fsdp.consensus(model, self._inner(model), method, mesh, **options)
         elif job.engine == "Horovod":
             from benchmarks.ladder import horovod
 
             horovod.start(self._rank, job.nodes)
-            options |= {"method": auto(), "backward_passes_per_step": job.passes}
+            options |= {"method": method, "backward_passes_per_step": job.passes}
             named = model.named_parameters()
             self.optimizer = horovod.DistributedOptimizer(self._inner(model), named, **options)
         else:
             self._model = nn.parallel.DistributedDataParallel(model)
             inner = self._inner(model)
-            self.optimizer = ConsensusOptimizer(inner, auto(), model=self._model, **options)
+            self.optimizer = ConsensusOptimizer(inner, method, model=self._model, **options)
 
     def _loss(self, model: nn.Module) -> Tensor:
         labels = torch.randint(_CLASSES, (_BATCH,))

@@ -7,7 +7,7 @@ import torch
 from benchmarks.common.shapes import Shapes
 from benchmarks.ladder.jobs import MODELS, OPTIMIZERS, Job, Model
 from benchmarks.simulated_gpu.script import STEP, Script
-from consensus_opt import auto
+from consensus_opt import quantized_gradients
 
 _WIDER = 4
 _NEAR = 2e-4
@@ -23,7 +23,7 @@ class SimulatedTraining:
     def __init__(self, job: Job) -> None:
         self._job = job
         self._script = Script(
-            auto(),
+            quantized_gradients(),
             job.link,
             shapes=_shapes(MODELS[job.model]),
             nodes=job.nodes,

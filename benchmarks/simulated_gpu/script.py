@@ -102,7 +102,7 @@ class Script(Cluster):
         add = DataSkew.add
         read = meter.read
 
-        def add_invented(skew: DataSkew, sketches: Any) -> None:
+        def add_invented(skew: DataSkew, sketches: Any, _distance: float = 0.0) -> None:
             biases = np.random.default_rng(1).normal(size=sketches.shape)
             invented = random.normal(size=sketches.shape) + self.bias * biases
             add(skew, invented if sketches.any() else sketches)  # zeros stand for a missing step

@@ -3,7 +3,7 @@
 All ranks give it the same numbers, and so they choose alike (contract C3). A job goes through
 three phases, each of which ends with a survey:
 
-- In the *start*, it has quantized gradients, and sketches them for the test of the data.
+- In the *start*, it has gradients in 4 or 2 bits, and sketches them for the test of the data.
 - In a *trial*, it times a window of steps on a rung. Then it moves on, goes back, or settles.
 - In a *watch*, it only looks out for slower steps. Those, or the end of a pause, lead to a new
   probe of the link and to a new trial.
@@ -36,6 +36,8 @@ _CHANGED = 1.5
 """Set: a link or a step has changed if it differs by this factor, which noise does not reach."""
 _SURPRISE = 1.25
 """Set: steps that exceed their estimate by this factor may have met another link."""
+_NOISE = 1.1
+"""Set: a job that has gone back to a rung stays there, unless that is now slower by this factor."""
 _HOPELESS = 3
 """A trial without any rival ends once a step waits so many times as long as it computes."""
 _COPIES_OF_A_CHANGE = 3
@@ -103,6 +105,7 @@ class Climb:
         self.usual = math.inf
         self._probes: list[tuple[int, Link]] = []
         self._probe_seconds = 0.0
+        self._settled_at = 0
 
     # ------------------------------------------------------------------ measurements
 
@@ -125,10 +128,14 @@ class Climb:
         self._probes = [*recent, (step, self.link)]
         self._probe_seconds = seconds
 
-    def _note_trial(self, trial: Trial) -> None:
-        """If the step itself has changed, what the other rungs have achieved no longer counts."""
-        before = self.trials.get(trial.rung.name)
-        if before is not None and _differ(before.timing.computed, trial.timing.computed):
+    def _note_trial(self, trial: Trial) -> bool:
+        """Tell whether it confirms a rung to which the job has gone back since it last settled.
+
+        If the step itself has changed since then, what other rungs have achieved no longer counts.
+        """
+        before = self.trials.get(trial.rung.name, trial)
+        has_returned = self._settled_at < before.step < trial.step
+        if not has_returned and _differ(before.timing.computed, trial.timing.computed):
             self.trials.clear()
         self.trials = {
             name: each
@@ -136,6 +143,8 @@ class Climb:
             if trial.step - each.step <= _LIFE_OF_A_TRIAL
         }
         self.trials[trial.rung.name] = trial
+        is_as_fast = trial.timing.seconds <= _NOISE * before.timing.seconds
+        return has_returned and is_as_fast and before.link.bandwidth == trial.link.bandwidth
 
     # ------------------------------------------------------------------ the next rung
 
@@ -168,8 +177,8 @@ class Climb:
                 return None
         if timing is None or self.phase is Phase.WATCH:
             return self._try(step, rungs, self._choose(step, rungs, present))
-        self._note_trial(Trial(present, timing, self.link, step))
-        chosen = self._choose(step, rungs, present)
+        stays = self._note_trial(Trial(present, timing, self.link, step)) and present in rungs
+        chosen = present if stays else self._choose(step, rungs, present)
         if chosen != present:
             return self._try(step, rungs, chosen)
         self._watch(step, timing)
@@ -199,6 +208,7 @@ class Climb:
         self.phase = Phase.WATCH
         self.due = step + math.ceil(max(pause, min(for_probes, _LIFE_OF_A_TRIAL)))
         self.usual = timing.seconds
+        self._settled_at = step
 
     def _choose(self, step: int, rungs: Sequence[Rung], present: Rung) -> Rung:
         """A job climbs to more bytes only if that also pays on a link that comes and goes."""
@@ -239,10 +249,9 @@ class Climb:
 
         A rung that streams fewer bytes than another can save only the other's waiting for those.
         """
-        if list(self.trials) == [ladder.QUANTIZED]:
-            timing = self.trials[ladder.QUANTIZED].timing
-            return (1 - _OWN_WORK) * (timing.seconds - timing.waited)
         trials = self.trials.values()
+        if self.trials.keys() <= {ladder.QUANTIZED, ladder.FRUGAL}:
+            return (1 - _OWN_WORK) * min(one.timing.seconds - one.timing.waited for one in trials)
         above = [each for each in trials if each.rung.streams and each.rung.size >= rung.size]
         hopes = []
         for trial in above if rung.streams and above else trials:

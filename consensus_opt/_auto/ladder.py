@@ -20,9 +20,10 @@ from consensus_opt.transports.compressors import LOW_RANK, ONE_BIT
 from consensus_opt.transports.compressors._matrices import MAX_SHARE
 
 EXACT, QUANTIZED, STREAMING, OVERLAP = "exact", "4 bits", "streaming", "no blocking"
+FRUGAL = "2 bits"
 LEAD = 1.03
 """Accuracy comes first: a rung has to be faster than those above it by this factor."""
-FP32_BYTES, QUANTIZED_BYTES, SIGN_BYTES = 4, 4.25 / 8, 1.06 / 8
+FP32_BYTES, QUANTIZED_BYTES, FRUGAL_BYTES, SIGN_BYTES = 4, 4.25 / 8, 2.25 / 8, 1.06 / 8
 """What a value takes in a message, with its share of its block's scale."""
 BACKWARD = 2 / 3
 """The share of a step that is its backward pass; no gradient can be sent before that begins."""
@@ -132,6 +133,11 @@ def rungs(
         if rung.gap <= allowed and COPIES[rung.method.compress] <= job.room:
             found.append(rung if hidden_bytes is None else _with_budget(rung, job, hidden_bytes))
     return found
+
+
+def frugal(job: Job) -> Rung:
+    """Return the start behind a slow link. It is on no ladder, because it loses in the long run."""
+    return Rung(FRUGAL, recipes.quantized_gradients(2), job.sends(FRUGAL_BYTES))
 
 
 def _streaming(job: Job, name: str, share: float, gap: float, **arguments: Any) -> Rung:

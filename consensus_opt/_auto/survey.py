@@ -116,7 +116,7 @@ def probe(context: Context, device: torch.device) -> tuple[Link, float]:
     # Unless a sender waits for the receiver's announcement, a message crosses the link only once.
     latency = empty / 2 if across.announces_receives else empty
     enough = max(_SECONDS, _ROUND_TRIPS * 2 * latency)
-    size = _FIRST_BYTES
+    size = _FIRST_BYTES // context.job.ranks_per_worker
     while True:
         taken = seconds(size)
         if taken >= enough or size >= _MOST_BYTES:  # a second one tells a slow link from a hiccup

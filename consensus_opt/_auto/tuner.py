@@ -12,6 +12,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
+import torch
+
 from consensus_opt._auto import ladder, optimizers, survey, wording
 from consensus_opt._auto.climb import Phase
 from consensus_opt._auto.ladder import FP32_BYTES, Job, Link, Rung
@@ -23,6 +25,7 @@ from consensus_opt.methods import Method
 from consensus_opt.methods._auto import MAX_GAP, Auto, Decision
 from consensus_opt.methods.description.calls import as_call
 from consensus_opt.methods.motion import rounded
+from consensus_opt.quantized._exchange import FRUGAL_PASSES
 from consensus_opt.quantized._steps import GradientSteps
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds.keeper import Keeper
@@ -31,6 +34,8 @@ from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors import ONE_BIT
 from consensus_opt.transports.compressors._matrices import Split
 
+_LONG_MESSAGE = 0.5
+"""Set: the start sends 2 bits if 4 take longer than these seconds. No step is timed by then."""
 _FEWEST_SKETCHES = 3
 """After a shorter start, the test of the data is left to the first rounds."""
 _PATIENCE = 40
@@ -56,6 +61,27 @@ class _Findings(NamedTuple):
     trust: float
     cosine: float | None
     is_too_far: bool
+
+
+def prepare_start(keeper: Keeper) -> None:
+    """Before the first step of ``auto()``, fit its messages to a probe of the link; collective."""
+    context = keeper.context
+    auto = context.method.auto
+    workers = context.transport.size
+    if auto is None or auto.link or auto.decision or workers == 1 or context.transport.batch:
+        return
+    assert isinstance(keeper, GradientSteps)
+    trained = context.trained(())
+    device = next((each.device for each in trained if each.is_cuda), torch.device("cpu"))
+    _, risk = optimizers.examine(context.engine.base_optimizer, workers)
+    with context.guard.hold():
+        link, _ = survey.probe(context, device)
+        values, has_risk = survey.largest(context, [sum(p.numel() for p in trained), bool(risk)])
+    size = Job(int(values) * context.shards.size, workers).sends(ladder.QUANTIZED_BYTES)
+    if size > _LONG_MESSAGE * link.bandwidth and not has_risk:
+        keeper.exchange.frugal_values = FRUGAL_PASSES * int(values)
+    keeper.exchange.holds_buckets = True  # or the first step's messages would hide its computation
+    keeper.monitor.began = time.perf_counter()
 
 
 class Tuner:
@@ -251,14 +277,16 @@ class Tuner:
         carried = None if link is None else FP32_BYTES * job.params / link  # bytes in a step
         members.rungs = ladder.rungs(job, max_gap, findings.trust, carried)
         present = _rung_of(keeper, members.rungs)
+        if isinstance(keeper, GradientSteps) and keeper.exchange.latest_bits == 2:
+            present = ladder.frugal(job)
         climb = members.climb
         seen = findings.report.seen
         if carried is not None:
             chosen = climb.advance_untimed(members.rungs, seen, Link(carried))
         else:
             if climb.needs_probe(present, seen.timing):
-                probed, seconds = survey.probe(keeper.context, _parameters(keeper).device)
-                climb.note_probe(seen.step, probed, seconds)
+                probe = survey.probe(keeper.context, _parameters(keeper).device)
+                climb.note_probe(seen.step, *probe)
             chosen = climb.advance(members.rungs, present, seen)
         if chosen is None:
             return
@@ -275,7 +303,7 @@ class Tuner:
         job = findings.job
         facts = f"is given link {auto.link or 0:g}"
         if self._given_link is None:
-            facts = wording.measured(members.climb, members.steps, job.params, present)
+            facts = wording.measured(members.climb, findings.report.seen, job.params, present)
         line = f"At step {clock}, auto() {facts}{wording.of_data(findings.cosine, job.risk)}."
         call = as_call(chosen.method)
         log = keeper.monitor.log

@@ -7,19 +7,18 @@ import math
 from quantiphy import Quantity
 
 from consensus_opt._advice import advice
-from consensus_opt._auto.climb import Climb
+from consensus_opt._auto.climb import Climb, Seen
 from consensus_opt._auto.ladder import FP32_BYTES, Rung
 from consensus_opt._auto.optimizers import RISKS
 
 
-def measured(climb: Climb, step: int, params: int, present: Rung) -> str:
+def measured(climb: Climb, seen: Seen, params: int, present: Rung) -> str:
     """Name the link, the times of the window that has just ended, and those of other rungs."""
     bandwidth = _scaled(8 * climb.link.bandwidth, "bit/s")
     link = f"a link of {bandwidth} with a round trip of {_scaled(2 * climb.link.latency, 's')}"
-    trial = climb.trials.get(present.name)
-    if trial is None or trial.step != step:
-        return f"has measured {link}"
-    timing = trial.timing
+    timing = seen.timing
+    if timing is None:
+        return f"has measured {_scaled(seen.elapsed, 's')} since its setup, and {link}"
     text = (
         f"has measured steps of {_scaled(timing.seconds, 's')} that compute for "
         f"{_scaled(timing.computed, 's')}, and {link} "
@@ -28,7 +27,7 @@ def measured(climb: Climb, step: int, params: int, present: Rung) -> str:
     others = [
         f"{name} {_scaled(each.timing.seconds, 's')}"
         for name, each in climb.trials.items()
-        if each is not trial and each.link.bandwidth == climb.link.bandwidth
+        if name != present.name and each.link.bandwidth == climb.link.bandwidth
     ]
     return f"{text}; other steps took: {', '.join(others)}" if others else text
 

@@ -163,10 +163,12 @@ class PrefixedHook(DDPHook):
         if job.options.has_local_steps:  # until a hidden optimizer routes the DDP
             job.await_optimizer()
             self._chosen_for = job.options
-            if not (job.options.method.follows_link or job.options.method.auto):
+            auto = job.options.method.auto
+            if not (job.options.method.follows_link or auto):
                 return self._requested
             replica_size = job.agree_on_replica_size(self.have_met)
-            self._first_gradients = FirstGradients(self.ddp(), replica_size)
+            is_link_unknown = auto is not None and auto.link is None
+            self._first_gradients = FirstGradients(self.ddp(), replica_size, is_link_unknown)
             return _CommHook(self._first_gradients, FirstGradients.average)
         job.is_handled = True
         replica_size = job.agree_on_replica_size(self.have_met)

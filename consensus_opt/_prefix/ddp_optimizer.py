@@ -6,6 +6,7 @@ one all-reduce, but a script whose updates we cannot take over never trains with
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from typing import Any, cast
 from weakref import WeakKeyDictionary
@@ -160,8 +161,9 @@ class _OptimizerOfDDP(HiddenOptimizer):
         model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
         engine = _Engine(optimizer, wrappers, workers.group if workers else None)
         method = job.given_method
+        elapsed = time.perf_counter() - min(each.began for each in found)
         super().__init__(job, optimizer, method, model=model, transport=transport, engine=engine)
-        self.workers.monitor.began = min(each.began for each in found)
+        self.workers.monitor.began -= elapsed  # the first pass has preceded this optimizer
         self._wrappers = wrappers
         self._constructions = wrappers.constructions
         self._route = cast(_Route, self.workers.route)

@@ -18,7 +18,7 @@ from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.methods.recipes import quantized_gradients
 from consensus_opt.quantized._ddp import BucketHook
-from consensus_opt.quantized._exchange import Exchange
+from consensus_opt.quantized._exchange import FRUGAL_PASSES, Exchange
 from consensus_opt.transports.tensors import can_be_averaged, checksum
 
 
@@ -66,10 +66,12 @@ def _can_be_compared(tensor: Tensor) -> bool:
 class FirstGradients:
     """Averages a DDP's buckets as ``quantized_gradients()`` does; making one is collective."""
 
-    def __init__(self, ddp: Any, replica_size: ReplicaSize) -> None:
+    def __init__(self, ddp: Any, replica_size: ReplicaSize, is_frugal: bool) -> None:
         workers = between_workers(None, replica_size, None)
         self._ranks_per_worker = workers.inside.size if workers else 1
         self._exchange = Exchange.of(quantized_gradients())
+        values = sum(each.numel() for each in ddp._module_parameters if each.requires_grad)
+        self._exchange.frugal_values = FRUGAL_PASSES * values if is_frugal else 0
         self._exchange.connect(workers or TorchTransport())
         self._exchange.open()
         self._buckets = BucketHook()

@@ -18,7 +18,7 @@ from weakref import ref
 
 import torch
 
-from consensus_opt._auto.tuner import Tuner
+from consensus_opt._auto.tuner import Tuner, prepare_start
 from consensus_opt.methods import Method, recipes
 from consensus_opt.methods.description.reading import rebuild
 from consensus_opt.methods.description.writing import are_same, describe
@@ -109,6 +109,7 @@ class MethodChanges(Collectives):
         optimizer._set_method(method)
         optimizer._tuner = None
         optimizer._member = None
+        prepare_start(optimizer._keeper)
 
     def _set_method(self, method: Method) -> None:
         self._check_between_steps()

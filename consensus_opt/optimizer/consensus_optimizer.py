@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from consensus_opt._auto.tuner import prepare_start
 from consensus_opt._log import warn
 from consensus_opt.backends.launch_order import warn_of_unordered_nccl
 from consensus_opt.backends.replica_size import ReplicaSize
@@ -153,6 +154,7 @@ class ConsensusOptimizer(MethodChanges):
         keeper.checks.start(values, refusal=_LEFT_APART if is_ambiguous else "")
         keeper.start_local([*keeper.context.engine.start_values(), *untrained])
         keeper.expect_ddp()
+        prepare_start(keeper)
 
     def _set_up(
         self, optimizer: Any, method: Method, models: list[nn.Module], engine: Engine | None = None

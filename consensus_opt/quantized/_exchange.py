@@ -26,13 +26,15 @@ from consensus_opt.quantized._checker import Checker
 from consensus_opt.quantized._exact import ExactMessages
 from consensus_opt.quantized._layout import Gradient, Layout, Place
 from consensus_opt.quantized._messages import BucketMessages
-from consensus_opt.quantized._residuals import ErrorFeedback, Residuals
+from consensus_opt.quantized._residuals import ErrorFeedback, Residuals, refuse_capture
 from consensus_opt.quantized._stages import Stages
 from consensus_opt.rounds.monitoring._data_skew import GradientSketch
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.tensors import is_capturing, without_autocast
 from consensus_opt.transports.transport import Done, Pending, SoloTransport, Then, Transport
 
+FRUGAL_PASSES = 9
+"""After so many passes in 2 bits, the 11 that DDP needs before a CUDA graph include usual ones."""
 Messages: TypeAlias = BucketMessages | ExactMessages
 _STAGES: WeakKeyDictionary[Transport, Stages] = WeakKeyDictionary()
 """The stages of each transport, which all exchanges on that transport share.
@@ -56,12 +58,15 @@ class Exchange:
             with the squared norms of its error and of its gradients. None measures nothing.
         timing: Returns a context manager that times how long a device waits.
         holds_buckets: Whether buckets leave the node only once one of them is waited for.
+        frugal_values: The values still to be sent in 2 bits, as ``auto()`` does at its start.
+        latest_bits: Those of the latest bucket.
         checker: Sets up the check that the workers are identical, which is off at first.
         sketch: If set, it gets this rank's own gradients before they are averaged.
     """
 
     def __init__(self, bits: int) -> None:
-        self.bits = bits
+        self.bits = self.latest_bits = bits
+        self.frugal_values = 0
         self.bytes_sent = 0
         self.plain_bytes = 0
         self.count = 0
@@ -151,6 +156,8 @@ class Exchange:
             reduced = self._inside.start_mean(flat, flat)
         if place.workers == 1:
             return reduced
+        self.latest_bits = 2 if self.frugal_values and not is_capturing(flat.device) else self.bits
+        self.frugal_values = max(0, self.frugal_values - flat.shape[-1])
         layout = None if self.bits == EXACT_BITS else self._layout(tuple(gradients), flat.device)
         bucket = self._messages(flat, layout)
         if is_capturing(flat.device):
@@ -223,8 +230,10 @@ class Exchange:
     def _layout(self, gradients: tuple[Gradient, ...], device: torch.device) -> Layout:
         """Return the layout of a bucket, which is cached until its gradients are regrouped."""
         layout = self._layouts.get(gradients[0].name)
-        if layout is None or (layout.gradients, layout.device) != (gradients, device):
-            layout = Layout(gradients, self.bits, self._place, device)
+        wanted = gradients, self.latest_bits, device
+        if layout is None or (layout.gradients, layout.codec.bits, layout.device) != wanted:
+            refuse_capture(device)
+            layout = Layout(gradients, self.latest_bits, self._place, device)
             self._layouts |= dict.fromkeys((each.name for each in gradients), layout)
         return layout
 

@@ -72,7 +72,7 @@ class StepRecorder:
             wait_seconds=now.wait_seconds - before.wait_seconds,
             ddp_step_bytes=now.plain_bytes - before.plain_bytes if exchange.is_under_ddp else None,
             due_step=clock,
-            bits=_bits_per_value(exchange.bits),
+            bits=_bits_per_value(exchange.latest_bits),
             quantization_error=self._error,
         )
 

@@ -13,6 +13,15 @@ from consensus_opt.quantized._codec import BLOCK
 from consensus_opt.transports.tensors import is_capturing
 
 
+def refuse_capture(device: torch.device) -> None:
+    """Raise if a new bucket is to be set up inside a CUDA graph."""
+    if is_capturing(device):
+        raise RuntimeError(
+            "a CUDA graph is captured with new buckets, and each replay would reset their "
+            "residuals; train 11 steps before the capture, also after loading a checkpoint"
+        )
+
+
 class _Buffer:
     """The residuals of one bucket, in the order of its message.
 
@@ -47,11 +56,7 @@ class Residuals:
         same = self._buffers.get(names[0]) if len(earlier) == 1 else None
         if same and (same.names, same.rows, same.values.device) == (names, rows, device):
             return same.values
-        if is_capturing(device):
-            raise RuntimeError(
-                "a CUDA graph is captured with new buckets, and each replay would reset their "
-                "residuals; train a few steps before the capture, also after loading a checkpoint"
-            )
+        refuse_capture(device)
         values = torch.zeros(sum(map(sum, rows)), BLOCK, dtype=torch.float32, device=device)
         buffer = _Buffer(names, rows, values)
         sources = {each: each.by_name() for each in earlier if each is not None}

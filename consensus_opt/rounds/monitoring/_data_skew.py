@@ -10,6 +10,9 @@ small. So a verdict needs few steps, and it is most reliable while the workers a
 Noise may lie in a single direction, as it does under a loss of one output. Two workers then deviate
 to the same side in eight steps by chance. But such noise also moves each worker's gradient along
 that direction from step to step, and a bias does not. ``is_certain`` asks for that too.
+
+Workers that are apart have other gradients even on the same data, and those draw them together.
+Data that differ keep them apart. So nothing is certain while their distance keeps falling.
 """
 
 from __future__ import annotations
@@ -40,6 +43,7 @@ _STANDARD_ERRORS = 14
 passes this once in 50,000 runs of eight steps, and far less often in runs of twelve."""
 _EARLY_ERRORS, _EARLY_COMPARISONS = 35, 21
 """Many workers can tell before ``STEPS``, by a wider margin: eight of them after four steps."""
+_CLOSING_STEPS = 16
 _SAMPLE, _TOTAL_SAMPLE = 256, 8192
 """About so many evenly spaced values enter a sketch: of each gradient, and at least of all."""
 
@@ -107,12 +111,14 @@ class DataSkew:
 
     def __init__(self) -> None:
         self._units: deque[Matrix] = deque(maxlen=max(_RUNS))
+        self._distances: deque[float] = deque(maxlen=_CLOSING_STEPS)
 
-    def add(self, sketches: Matrix) -> None:
-        """Add a step, given each worker's sketch; one that some worker lacks is left out.
+    def add(self, sketches: Matrix, distance: float = 0.0) -> None:
+        """Add a step, given the workers' sketches and distance; skip it if one lacks a sketch.
 
         Only directions count, because workers may clip their gradients, or scale their losses.
         """
+        self._distances.append(distance)
         norms = np.linalg.norm(sketches, axis=1, keepdims=True)
         if not (np.isfinite(norms).all() and norms.all()):
             return
@@ -133,13 +139,11 @@ class DataSkew:
         return round(_cosine(np.array(self._units)[-STEPS:]), 2) if self.steps >= 2 else 0.0
 
     @property
-    def is_found(self) -> bool:
-        """Whether a full number of steps shows that the data differ."""
-        return self.steps == STEPS and self.cosine > THRESHOLD
-
-    @property
     def is_certain(self) -> bool:
         """Whether the latest steps show that so clearly that a job can ask in every step."""
+        distances = self._distances
+        if len(distances) == _CLOSING_STEPS and distances[-1] < distances[0] / 2:
+            return False
         steps = self.steps
         comparisons = (len(self._units[0]) - 1) * (steps - 1) if steps > 2 else 0
         if steps < STEPS and comparisons < _EARLY_COMPARISONS:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
 from multiprocessing.util import Finalize
@@ -66,7 +65,6 @@ class Monitor:
         self.data_skew = _data_skew.DataSkew()
         self.risk = Risk.NONE
         self.checks_unaveraged = True
-        self._distances: deque[float] = deque(maxlen=16)  # in the latest streamed rounds
         self._norms = Named()
         self._first: RoundRecord | None = None  # the exchanges so far of a round that repeats them
         self._limited = 0  # the control's count of limited steps, after the last exchange
@@ -100,7 +98,6 @@ class Monitor:
         """Go on under a new method, and forget what was measured of the old one."""
         self.waited = 0.0
         self._first = None
-        self._distances.clear()
         self.data_skew = _data_skew.DataSkew()
         self.risk = Risk.NONE
         self.saves.are_workers_equal = not context.has_rounds
@@ -174,16 +171,11 @@ class Monitor:
 
     def _look_for_risks(self, context: Context, state: State, measured: Measured) -> None:
         """Take note of what all ranks have agreed on, and of what the next header has to say."""
-        self.data_skew.add(measured.gradients)
+        self.data_skew.add(measured.gradients, measured.reading.distance)
         if not may_fall_back(context.method):
             return
         self.risk = max(self.risk, measured.risk)
-        # Workers that are apart have other gradients even on the same data, and those draw them
-        # together. Data that differ keep them apart.
-        distances = self._distances
-        distances.append(measured.reading.distance)
-        are_closing = len(distances) == distances.maxlen and distances[-1] < distances[0] / 2
-        if not are_closing and self.data_skew.is_certain:
+        if self.data_skew.is_certain:
             context.diagnostics.risks.add(Risk.DATA)
         if state.steering.limited >= _PATIENCE and _has_default_limit(context):
             context.diagnostics.risks.add(Risk.DISTANCE)

@@ -15,7 +15,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer, auto, checkpoint
-from consensus_opt._auto import survey
+from consensus_opt._auto import climb, survey
 from consensus_opt._auto.ladder import Link
 from consensus_opt.integrations import fsdp
 from consensus_opt.rounds.step_timer import Lap, Stopwatch
@@ -100,6 +100,40 @@ def _throttled(rank: int) -> list[tuple[int, str]]:
 def test_all_ranks_follow_a_link_that_one_finds_throttled_under_either_family() -> None:
     first, second = run_ranks(2, _throttled)
     assert first == second == [(2, "controlled_streaming")]
+
+
+def _behind_a_slow_link(rank: int) -> tuple[list[float], list[float], torch.Tensor]:
+    """Return the bits of each step in a job that has to stay identical, and in one that joins."""
+
+    def start() -> tuple[Any, Any, list[Any]]:
+        model = DDP(network())
+        inner = torch.optim.AdamW(model.parameters())
+        records: list[Any] = []
+        optimizer = ConsensusOptimizer(inner, auto(), model=model, telemetry=records.append)
+        return model, optimizer, records
+
+    def given(stopwatch: Stopwatch) -> list[Lap]:
+        return [each._replace(seconds=2.0, waited=1.0) for each in take(stopwatch)]
+
+    take = Stopwatch.take
+    with (
+        patch.object(survey, "probe", lambda *_: (Link(4 * PARAMS / 15), 0.1)),
+        patch.object(Stopwatch, "take", given),
+        patch.object(climb, "_is_far", lambda *_: False),  # it reads the host's clock
+    ):
+        model, optimizer, sorted_data = start()
+        train(model, [optimizer], rank, 12, classes_of=rank)
+        joining, optimizer, joined = start()
+        with joining.join():
+            train(joining, [optimizer], rank, 11 + rank)
+    return [each.bits for each in sorted_data], [each.bits for each in joined[:11]], flat(model)
+
+
+def test_behind_a_slow_link_only_the_start_sends_2_bits() -> None:
+    (bits, in_join, weights), (_, _, others) = run_ranks(2, _behind_a_slow_link)
+    assert bits == [2.25] * 9 + [4.25] * 3
+    assert in_join == bits[:11]
+    assert torch.equal(weights, others)
 
 
 def _measures(rank: int) -> str:

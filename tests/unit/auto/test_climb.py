@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import groupby, pairwise
 from statistics import fmean
 
@@ -36,13 +36,15 @@ class Invented:
     hidden: float = 0.5
     noise: float = 0.0
     setup: float = 2.0
+    is_frugal: bool = False
+    pace: Callable[[int], float] = lambda _: 1.0
     climb: Climb = field(default_factory=Climb)
 
     def link(self, step: int) -> Link:
         return Link(4 * PARAMS / self.link_at(step))
 
     def lap(self, rung: Rung, step: int, is_exposed: bool = False) -> Lap:
-        computed = 1 + self.work.get(rung.name, 0.05)
+        computed = self.pace(step) + self.work.get(rung.name, 0.05)
         messages = rung.sending(self.link(step)) * (1 if rung.streams else self.exchanges)
         waited = max(0.0, messages - (computed if rung.streams else self.hidden))
         if rung.name == STREAMING:  # a fifth of its steps block
@@ -54,6 +56,7 @@ class Invented:
         """Note the seconds and the rung of each step, and the steps with a survey."""
         rungs = ladder.rungs(self.job)
         rung, window, begun = rungs[first], Window(), 1
+        rung = ladder.frugal(self.job) if self.is_frugal else rung
         draw = random.Random(0)
         self.seconds, self.names, self.surveys = [], [], []
         is_due = True
@@ -73,7 +76,7 @@ class Invented:
 
     def _survey(self, rungs: list[Rung], rung: Rung, step: int, timing: Timing | None) -> Rung:
         self.surveys.append(step)
-        seen = Seen(step, timing, elapsed=self.setup + sum(self.seconds))
+        seen = Seen(step, timing, self.setup + sum(self.seconds), sent=self.exchanges * rung.size)
         if self.climb.needs_probe(rung, timing):
             self.climb.note_probe(step, self.link(step), PROBE)
             self.seconds[-1] += PROBE
@@ -101,9 +104,12 @@ def drawn(seed: int) -> Invented:
     return Invented(lambda _: link, job, work, exchanges, hidden, noise=0.01)
 
 
-def test_whatever_makes_a_step_it_settles_within_a_twentieth_of_the_best_rung() -> None:
+@pytest.mark.parametrize("is_frugal", [False, True])
+def test_whatever_makes_a_step_it_settles_within_a_twentieth_of_the_best_rung(
+    is_frugal: bool,
+) -> None:
     for seed in range(200):
-        job = drawn(seed).train(120)
+        job = replace(drawn(seed), is_frugal=is_frugal).train(120)
         (settled,) = [rung for rung in ladder.rungs(job.job) if rung.name == job.names[-1]]
         assert job.lap(settled, 1).seconds <= 1.05 * job.best(range(1)), seed
 
@@ -140,6 +146,15 @@ def test_a_rung_that_costs_accuracy_needs_a_lead() -> None:
 def test_the_start_costs_at_most_60_steps(link: float, setup: float) -> None:
     job = Invented(lambda _: link, setup=setup).train(60)
     assert sum(job.seconds) - 60 * job.best(range(1)) <= 60
+
+
+@pytest.mark.parametrize(("workers", "exchanges", "setup"), [(2, 1, 100), (2, 2, 0), (4, 1, 2)])
+def test_in_two_bits_that_also_holds_for_more_bytes_or_a_long_setup(
+    workers: int, exchanges: int, setup: float
+) -> None:
+    job = Invented(lambda _: 300, Job(PARAMS, workers), exchanges=exchanges, setup=setup)
+    job = replace(job, is_frugal=True).train(60)
+    assert PROBE + sum(job.seconds) - 60 * job.best(range(1)) <= 60
 
 
 def test_after_a_long_setup_a_far_link_takes_a_second_step_of_gradients() -> None:
@@ -188,6 +203,17 @@ def test_no_pause_grows_without_bound() -> None:
 def test_noise_causes_few_changes() -> None:
     job = Invented(lambda _: 4, noise=0.1).train(4000)
     assert len(job.path) <= 10
+
+
+def test_a_host_whose_speed_wanders_does_not_keep_a_job_moving_between_equal_rungs() -> None:
+    lengths = []
+    for seed in range(40):
+        draw = random.Random(seed)
+        paces = [draw.uniform(1, 1.12) for _ in range(10)]
+        work = dict.fromkeys((QUANTIZED, STREAMING, OVERLAP, "a budget", LOW_RANK), 0.05)
+        job = Invented(lambda _: 3, work=work, pace=lambda step, all=paces: all[step // 14])
+        lengths.append(len(job.train(100).path))
+    assert max(lengths) <= 3
 
 
 def test_a_resumed_job_times_its_own_rung_first() -> None:

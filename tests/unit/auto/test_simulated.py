@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from torch import optim
+from torch import nn, optim
 
 from consensus_opt import (
     ConsensusOptimizer,
@@ -24,6 +24,7 @@ from consensus_opt import (
 from consensus_opt.cli.main import main
 from consensus_opt.integrations.from_json import as_method, method_from_json
 from consensus_opt.rounds.monitoring._data_skew import DataSkew, GradientSketch
+from consensus_opt.simulation import Simulation
 
 WORKERS = 4
 SHAPE = WORKERS, 32, 64
@@ -116,6 +117,20 @@ def test_data_that_begin_to_differ_end_local_steps_for_good() -> None:
     job = Job(auto(link=15)).train(30).train(16, is_sorted=True)
     assert job.are_identical
     assert job.resumed(auto(link=15)).train(40).are_identical
+
+
+@pytest.mark.parametrize("bias", [0, 0.1])
+def test_a_regression_with_little_noise_ends_local_steps_only_if_the_data_differ(
+    bias: float,
+) -> None:
+    workers, inputs = 2, 64
+    torch.manual_seed(0)
+    truth = torch.randn(inputs, 1) + bias * torch.randn(workers, inputs, 1)
+    job = Simulation(nn.Linear(inputs, 1), workers, auto(link=15), loss=nn.functional.mse_loss)
+    for _ in range(70):
+        x = torch.randn(workers, 256, inputs)
+        job.step(x, x @ truth + 0.01 * torch.randn(workers, 256, 1))
+    assert job.optimizer.method.keeps_workers_identical == bool(bias)
 
 
 def test_steps_that_overflow_are_left_out_of_the_cosine() -> None:

@@ -121,7 +121,7 @@ CASES: dict[str, dict[str, tuple[Any, Callable[[Cluster], object], str]]] = {
     "like_nccl": {
         "a load": (SOUND, replays_after_a_load, "nothing"),
         "new buckets": (SOUND, replays_after_new_buckets, "nothing"),
-        "no warm-up": (SOUND, captures_the_first_pass, "train a few steps before the capture"),
+        "no warm-up": (SOUND, captures_the_first_pass, "train 11 steps before the capture"),
         "a step": (SOUND, partial(captures_a_step, "streamed"), "capture forward and backward"),
         "planted: timed": (TIMED, quantized(DDP), "CaptureError('a query"),
         "planted: not joined": (NOT_JOINED, quantized(FSDP), "is not joined again"),
