@@ -1,1 +1,1 @@
-"""What the guarantees of `consensus-opt run --method` cost, and how far its common model lags."""
+"""What the guarantees of `consensus-opt run --method` cost."""

@@ -1,4 +1,4 @@
-"""The time of a healthy step under the prefix, and the loss that the common model's lag costs.
+"""The time of a healthy step under the prefix.
 
 Runs that the JSON file holds are not repeated, so a measurement can be stopped and resumed. The
 times need root and idle cores; see benchmarks/README.md.
@@ -14,32 +14,24 @@ from pathlib import Path
 
 from benchmarks import network
 from benchmarks.common import store
-from benchmarks.guarantees import lag, script, step_time
+from benchmarks.guarantees import script, step_time
 from benchmarks.rounds.against import export
-
-PARTS = ("time", "lag")
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Make the runs that are missing, then print the tables."""
+    """Make the runs that are missing, then print the table."""
     parser = store.command_line("guarantees", __doc__, jobs=False)
     add = parser.add_argument
-    add("--parts", nargs="+", choices=PARTS, default=list(PARTS), help="what runs")
     add("--against", default="b47b8d2b", metavar="COMMIT", help="the other package; 0.6.0")
     add("--methods", nargs="+", default=["controlled_streaming"], help="those that are timed")
     add("--launches", type=store.positive_int, default=2, help="of each timed pair of jobs")
     add("--turns", type=store.positive_int, default=16, help="of each job in a launch")
     options = store.parse(parser, arguments)
-    if "time" in options.parts and not options.kept:
+    if not options.kept:
         if obstacle := network.obstacle():
-            parser.error(f"{obstacle}; or write --parts lag")
+            parser.error(obstacle)
         _measure_times(options)
-    if "lag" in options.parts:
-        calls = _missing(options, lag.KEYS, product(lag.SEEDS, lag.TASKS, lag.METHODS))
-        store.extend(options, lag.measure, calls, "{task}, {method}, seed {seed}")
-    runs = store.read(options.json)
-    tables = step_time.table(runs), lag.by_method(runs), lag.by_threshold(runs)
-    print(*tables, sep="\n\n")
+    print(step_time.table(store.read(options.json)))
 
 
 def _measure_times(options: Namespace) -> None:

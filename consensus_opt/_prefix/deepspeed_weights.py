@@ -105,8 +105,7 @@ def _follow_gathers(script: ScriptHooks) -> None:
 
     def enter(original: Callable[[Any], Any], block: Any) -> Any:
         if block.enabled:
-            for each in script.show(lambda each: not each.weights.has_whole_tensors):
-                each.note_save()
+            script.show(lambda each: not each.weights.has_whole_tensors)
         return original(block)
 
     wrap(zero.GatheredParameters, "__enter__", enter)

@@ -16,25 +16,13 @@ import torch
 from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.utils.weak import WeakIdKeyDictionary
 
-from consensus_opt._prefix.guarantees.common_model import MEAN, Saves
 from consensus_opt._prefix.guarantees.obstacles import workers_differ
 from consensus_opt._prefix.guarantees.supervisor import Supervisor
 from consensus_opt._prefix.notices import explain_long_wait, say_on_rank_0
 from consensus_opt.errors import TIMEOUT
 from consensus_opt.optimizer import ConsensusOptimizer
 
-_SAVES_MEAN = (
-    "Step {step} averages the workers. What the script evaluates or saves before that is {model}, "
-    "and a moving average that it computes from its parameters is worker 0's."
-)
-_SAVES_IN_LOOP = (
-    "Step {step} averages the workers, and so does an early stop. Evaluations get their mean, and "
-    "what is saved at other steps is {model}."
-)
-_SAVES_NO_MEAN = (
-    "What the script evaluates and saves is {model}, which streaming keeps close to the mean. "
-    "With --total-steps N, the last step would average the workers."
-)
+_SAVES_OWN = " What the script saves before that is worker 0's model."
 _GOES_ON = (
     "Training goes on after step {}, which should have been its last, so the workers differ "
     "again. --total-steps has to count all steps, also those before a resume."
@@ -53,7 +41,6 @@ class _Progress:
     """How far one optimizer has come.
 
     Attributes:
-        saves: Which model the script has got.
         clock: Its clock after its latest step.
         training_step: The largest clock at that time of the optimizers that train beside it.
         of_others: The largest clock that another optimizer has reached since then.
@@ -61,9 +48,9 @@ class _Progress:
         loop: The number of the framework's loop from which it has its ``last_step``.
         needs_average: Whether the workers differ, and no later optimizer has taken over.
         names_saved_model: Whether its first step says whose model the script saves.
+        has_common_model: Whether the script reads the workers' mean after any step.
     """
 
-    saves: Saves
     clock: int = 0
     training_step: int = 0
     of_others: int = 0
@@ -71,6 +58,7 @@ class _Progress:
     loop: int | None = None
     needs_average: bool = False
     names_saved_model: bool = True
+    has_common_model: bool = False
 
     @property
     def has_ended(self) -> bool:
@@ -78,39 +66,13 @@ class _Progress:
 
     def final_warning(self) -> str:
         """Return what to say at exit if the script has not got the mean model that it expected."""
-        if self.last_step is None:
+        if self.last_step is None or self.has_common_model or not self.needs_average:
             return ""
-        if not self.needs_average:
-            return self._earlier_save()
-        if self.training_step > self.last_step:
-            return (
-                f"Training ended at step {self.training_step}. Only what was saved right after "
-                f"step {self.last_step} is the mean model, and anything later is "
-                f"{self.saves.usual}. If it saves at its end, write --total-steps "
-                f"{self.training_step}."
-            )
         return (
-            f"Training ended early at step {self.training_step}, and not at step {self.last_step}, "
-            f"so what the script has evaluated and saved is {self.saves.usual}, and not the mean. "
-            f"If that was the whole training, write --total-steps {self.training_step}."
+            f"Training ended at step {self.training_step}, and not at step {self.last_step}, so "
+            "what the script has saved at its end is worker 0's model, and not the mean. If that "
+            f"was the whole training, write --total-steps {self.training_step}."
         )
-
-    def _earlier_save(self) -> str:
-        saves = self.saves
-        if saves.has_loaded and saves.other_model:
-            return (
-                f"The script loaded other weights after step {self.clock}. If it had saved them "
-                f"itself before that step, they are {saves.other_model} of that time, not the mean."
-            )
-        if saves.last_step is None or saves.last_model == MEAN:
-            return ""
-        text = (
-            f"The script last saved or copied its model after step {saves.last_step}, so it got "
-            f"{saves.last_model}, and not the mean of step {self.clock}."
-        )
-        if saves.last_step == self.clock - 1:  # it saves, and then takes one more step
-            text += f" For the mean, write --total-steps {saves.last_step}."
-        return text
 
 
 @dataclass
@@ -164,7 +126,7 @@ class Training:
 
     def follow(self, optimizer: ConsensusOptimizer, names_saved_model: bool = True) -> Followed:
         """Give an optimizer the length of training, and average the workers in its last step."""
-        followed = Followed(_Progress(Saves(), names_saved_model=names_saved_model))
+        followed = Followed(_Progress(names_saved_model=names_saved_model))
         monitor = optimizer.workers.monitor
         monitor.saves.stop()
         optimizer.workers.diagnostics.watch(None)  # the first step may be the same on all
@@ -181,7 +143,8 @@ class Training:
         """Take note of an optimizer's supervisor, at the start or in the middle of a loop."""
         progress = followed.progress
         followed.supervisor = supervisor
-        progress.saves = supervisor.common_model.saves
+        is_gossip = supervisor.optimizer.method.topology is not None
+        progress.has_common_model = supervisor.common_model.is_enabled and not is_gossip
         supervisor.may_skip = partial(_may_skip, progress, supervisor)
         hooks: Any = supervisor.optimizer._optimizer_step_post_hooks
         hooks.move_to_end(followed.hook)  # the last step's average comes after the supervisor
@@ -214,14 +177,11 @@ class Training:
     def _announce(self, followed: Followed, optimizer: ConsensusOptimizer) -> None:
         """Say which model the script will get, and let a framework's loop average the workers."""
         progress, supervisor = followed.progress, followed.supervisor
-        last_step = progress.last_step
-        text = _SAVES_NO_MEAN if last_step is None else _SAVES_MEAN
         if self._in_loop is not None and supervisor is not None:
             self._in_loop[supervisor] = progress
-            has_true_mean = supervisor.common_model.is_enabled and optimizer.method.exact_mean
-            text = _SAVES_IN_LOOP if has_true_mean and last_step is not None else text
-        if progress.names_saved_model and optimizer.workers.has_rounds:
-            say_on_rank_0(text.format(step=last_step, model=progress.saves.usual))
+        if progress.names_saved_model and optimizer.workers.has_rounds and progress.last_step:
+            caveat = "" if progress.has_common_model else _SAVES_OWN
+            say_on_rank_0(f"Step {progress.last_step} averages the workers.{caveat}")
 
     def _last_step(self, optimizer: ConsensusOptimizer) -> int | None:
         """Return the clock at which training ends; raise if it is needed and unknown."""
@@ -232,14 +192,13 @@ class Training:
             return in_earlier_loops + self._length.total
         scheduled = optimizer.workers.monitor.expected_steps  # by DeepSpeed's scheduler
         method = optimizer.method
-        needs_average = method.pushes or not method.adds_differences
-        if scheduled is None and needs_average and optimizer.workers.has_rounds:
+        needs_length = method.pushes or not (method.adds_differences or method.topology is None)
+        if scheduled is None and needs_length and optimizer.workers.has_rounds:
             raise ValueError(
-                f"--method is {method.name}, whose workers have to be averaged in the last step, "
+                f"--method is {method.name}, which has to know the last step of the training, "
                 "and this script does not tell which step that is. Add --total-steps N to "
                 "consensus-opt run, where N counts the optimizer's steps in the whole training "
-                "(epochs times batches per rank, divided by the accumulation). Only streaming, "
-                "as with --method controlled_streaming, can do without it"
+                "(epochs times batches per rank, divided by the accumulation)"
             )
         return scheduled
 
@@ -306,7 +265,7 @@ def _average(optimizer: ConsensusOptimizer, supervisor: Supervisor | None) -> No
     workers = optimizer.workers
     if supervisor is not None:
         supervisor.common_model.statistics.repair()
-        supervisor.common_model.note_equal()
+        supervisor.common_model.forget()  # a rank that is behind may still ask for the mean
     workers.drain()
     sent_before, _ = workers.traffic()
     with ExitStack() as stack:
@@ -314,6 +273,8 @@ def _average(optimizer: ConsensusOptimizer, supervisor: Supervisor | None) -> No
             if not buffer.is_inference():
                 stack.enter_context(_unsafe_preserve_version_counter(buffer))
         ConsensusOptimizer.synchronize(optimizer)  # Horovod's subclass uses that name for gradients
+    if supervisor is not None:
+        supervisor.common_model.note_equal()
     sent, _ = workers.traffic()
     workers.monitor.log.final_average_bytes += sent - sent_before
     # timm's Lookahead would pull each worker back toward its own slow weights.

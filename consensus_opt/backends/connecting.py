@@ -6,15 +6,13 @@ connections that they have already can.
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from enum import IntEnum
 from typing import TypeVar
 
-import torch
-
+from consensus_opt.backends import threads
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.errors import PeerError
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
@@ -45,7 +43,7 @@ def connect_beside(transports: Sequence[BackendTransport], connect: Callable[[],
         PeerError: As in any other call of these transports.
     """
     state = _lowest(transports, _State.CONNECTING)  # no thread begins to wait for a dead rank
-    outcome = _start(connect)
+    outcome = threads.start(connect, "consensus-opt connect")
     deadline = time.monotonic() + transports[-1].timeout + _GRACE_SECONDS
     while state == _State.CONNECTING:
         wait([outcome], _POLL_SECONDS)
@@ -56,24 +54,6 @@ def connect_beside(transports: Sequence[BackendTransport], connect: Callable[[],
         "all ranks answer, but they could not open a new connection; another rank's log may have "
         "the reason, or else the job's store does not answer"
     )
-
-
-def _start(connect: Callable[[], Result]) -> Future[Result]:
-    """Use a daemon thread, because Python would wait at exit for that of an executor."""
-    outcome = Future[Result]()
-    uses_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
-    gpu = torch.cuda.current_stream().device if uses_gpu else None
-
-    def run() -> None:
-        try:
-            if gpu is not None:
-                torch.cuda.set_device(gpu)  # a new thread would create a context on GPU 0
-            outcome.set_result(connect())
-        except BaseException as error:
-            outcome.set_exception(error)
-
-    threading.Thread(target=run, name="consensus-opt connect", daemon=True).start()
-    return outcome
 
 
 def _state(outcome: Future[Result], deadline: float) -> _State:

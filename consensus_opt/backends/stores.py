@@ -30,13 +30,18 @@ INTERFACE_VARIABLES = (
 """``horovodrun`` sets the second with ``--gloo``, and the last two with ``--mpi``."""
 
 
+def listen(host: str, port: int) -> socket.socket:
+    """Return a socket that listens only on this address; port 0 chooses a free one."""
+    family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+    return socket.create_server(address, family=family)
+
+
 def serve_store(host: str, port: int, timeout: timedelta, is_shared: bool = False) -> Any:
     """Host a store that listens only on this address; port 0 chooses a free one.
 
     If it ``is_shared``, a later ``init_process_group`` on this port uses the same server.
     """
-    family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-    listener = socket.create_server(address, family=family)
+    listener = listen(host, port)
     host, port = listener.getsockname()[:2]
     options = {"is_master": True, "wait_for_workers": False, "timeout": timeout}
     options["multi_tenant"] = is_shared
@@ -93,15 +98,20 @@ def share_store(
 
 def meet(world: BackendTransport, ranks: Sequence[int]) -> Meeting:
     """Call :func:`share_store` in a Horovod job, with the address by which these ranks meet."""
+    return share_store(world, ranks, own_host(world, ranks), CONNECT_SECONDS)
+
+
+def own_host(world: BackendTransport, ranks: Sequence[int]) -> str:
+    """Return the address at which these ranks reach this one, if there is one; collective."""
     name = os.environ.get("HOROVOD_HOSTNAME") or socket.gethostname()
     places = gather_texts(world, f"{name} {machine()}")
     names, machines = zip(*(each.split(" ", 1) for each in places), strict=True)
     other_hosts = [names[rank] for rank in ranks if machines[rank] != machines[world.rank]]
-    host = _own_address(other_hosts[0], name) if other_hosts else LOOPBACK
-    return share_store(world, ranks, host, CONNECT_SECONDS)
+    master = os.environ.get("MASTER_ADDR", name)
+    return own_address(other_hosts[0], name, master) if other_hosts else LOOPBACK
 
 
-def _own_address(*hosts: str) -> str:
+def own_address(*hosts: str) -> str:
     """Return the address of the job's interface, or else of the route to one of these hosts."""
     for address in map(ip_address, _addresses(hosts)):
         if not (address.is_loopback or address.is_link_local):

@@ -5,12 +5,34 @@ from __future__ import annotations
 import threading
 import weakref
 from collections.abc import Callable
+from concurrent.futures import Future
 from typing import TypeVar
+
+import torch
 
 from consensus_opt._log import LOG
 
 Owner = TypeVar("Owner")
+Result = TypeVar("Result")
 _JOIN_SECONDS = 2.0
+
+
+def start(call: Callable[[], Result], name: str) -> Future[Result]:
+    """Make a call in a daemon thread, because Python would wait at exit for that of an executor."""
+    outcome = Future[Result]()
+    uses_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+    gpu = torch.cuda.current_stream().device if uses_gpu else None
+
+    def run() -> None:
+        try:
+            if gpu is not None:
+                torch.cuda.set_device(gpu)  # a new thread would create a context on GPU 0
+            outcome.set_result(call())
+        except BaseException as error:
+            outcome.set_exception(error)
+
+    threading.Thread(target=run, name=name, daemon=True).start()
+    return outcome
 
 
 def call_within(seconds: float, call: Callable[[], None]) -> bool:

@@ -87,8 +87,7 @@ class Collectives(Connection):
         """Set all workers to the mean for good; collective. See ``averaged()`` for ``buffers``."""
         self.connect()
         # Under consensus-opt run this is the final average, which stands in for a saved mean model.
-        may_estimate = self.method.is_for_far_links and not self._is_scripts_own
-        self.mean_model.synchronize(buffers, may_estimate)
+        self.mean_model.synchronize(buffers, may_estimate=not self._is_scripts_own)
 
     def mean_of(self, value: float | Tensor) -> float:
         """Return the mean of a number over the workers, bitwise identical on all; collective."""

@@ -6,14 +6,13 @@ the mean that its rounds compute anyway. Gossip has neither.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 
 from torch import Tensor
 
 from consensus_opt.methods import Method
-from consensus_opt.methods.steering_state import Reading
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors import ModelCompressor, model_compressor
@@ -26,13 +25,11 @@ class CommonValues(NamedTuple):
         x: The parameters.
         rows: Returns their common values, or None if the method has none at present.
         age: The number of latest steps of which the values know nothing, not even a write.
-        lag: About how many steps of training they are behind the workers' mean.
     """
 
     x: Buckets
     rows: Callable[[], list[Tensor] | None]
     age: int = 0
-    lag: float = 0.0
 
 
 def keeps_mean(method: Method) -> bool:
@@ -50,12 +47,14 @@ class LatestMean:
         clock: The step of that round.
         dropped_reference: The reference copy that streaming has dropped at ``clock``, after a
             write. It stays the common model until a round has made a new one.
+        around_round: Returns the block in which a round writes its result.
     """
 
     def __init__(self) -> None:
         self.is_wanted = False
         self.clock = 0
         self.dropped_reference: list[Tensor] | None = None
+        self.around_round: Callable[[], AbstractContextManager[None]] = nullcontext
         self._store = BufferStore()
 
     def of(self, method: Method, x: Buckets) -> Buckets | None:
@@ -73,10 +72,3 @@ class LatestMean:
         self.clock = clock
         self.dropped_reference = None
         self._store = BufferStore()
-
-
-def steps_behind(reading: Reading | None) -> float:
-    """Return the distance of the reference copy from the workers' mean, in lengths of an update."""
-    if reading is None or not reading.step:
-        return 0.0
-    return math.sqrt(max(0.0, reading.lag**2 - reading.distance**2)) / reading.step

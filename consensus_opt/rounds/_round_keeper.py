@@ -21,7 +21,7 @@ from consensus_opt.methods import Method
 from consensus_opt.methods.steering_state import SteeringState
 from consensus_opt.rounds import statistics
 from consensus_opt.rounds._agreement.agree import Deferred
-from consensus_opt.rounds._common import CommonValues, steps_behind
+from consensus_opt.rounds._common import CommonValues
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.extensions import control_variates
 from consensus_opt.rounds.flight import Flight
@@ -104,20 +104,18 @@ class RoundKeeper(Keeper):
         compressor = self.state.model_compressor
         latest = context.latest_mean
         age = self.state.clock - latest.clock
-        span = method.round_trip
-        lag = span * steps_behind(self.monitor.reading) + (span - 1) / 2
         # A write waits for the next launch, and that round's header asks for a new reference.
-        agreement = 2 * span - 1
+        agreement = 2 * method.round_trip - 1
         if (dropped := latest.dropped_reference) is not None:
             if compressor is None or compressor.reference(x) is None:
-                return CommonValues(x, lambda: dropped, age + agreement + 1, lag)
+                return CommonValues(x, lambda: dropped, age + agreement + 1)
             latest.dropped_reference = None
         if compressor is not None and method.topology is None:
-            return CommonValues(x, partial(compressor.reference, x), agreement, lag)
+            return CommonValues(x, partial(compressor.reference, x), agreement)
         mean = latest.of(method, x) if self._has_stepped else None
         cycle = (method.cycle - 1) * getattr(method.timing, "period", 1)
         rows = None if mean is None else mean.rows
-        return CommonValues(x, lambda: rows, age + cycle, lag=age + cycle / 2)
+        return CommonValues(x, lambda: rows, age + cycle)
 
     # ------------------------------------------------------------------ other weights
 

@@ -259,7 +259,11 @@ class Rounds(RoundKeeper):
         context = self.context
         self._backups = []
         self.state, flight.write_back.gate = feedback.observe(context, self.state, flight.plan)
-        with self.workers.applying(flight.context.transport), flight.applying():
+        with (
+            context.latest_mean.around_round(),
+            self.workers.applying(flight.context.transport),
+            flight.applying(),
+        ):
             for extension in self._extensions:
                 result = flight.write_back.x
                 self.assign(**extension.after_round(context, self.state, flight.plan, result))

@@ -347,16 +347,6 @@ def gossip_says_once_that_it_has_no_common_model(rank: int) -> None:
         outputs_of(ddp)
 
 
-@CHECKS.add
-def a_large_lag_is_reported(rank: int) -> None:
-    for method, count in (Prefix.method, 0), ("controlled_streaming(share=0.03125)", 1):
-        Prefix.restart(method, steps=100)
-        with redirect_stderr(io.StringIO()) as printed:
-            ddp, _ = after_steps(30)
-            outputs_of(ddp)
-        assert printed.getvalue().count("steps behind the workers") == count * (rank == 0)
-
-
 # ---------------------------------------------------------------------- bad steps
 
 
@@ -547,26 +537,6 @@ def the_last_step_averages_only_statistics(rank: int) -> None:
 
 
 # ---------------------------------------------------------------------- the log
-
-
-@CHECKS.add
-def the_log_names_the_model_of_the_last_save(rank: int) -> None:
-    ddp, optimizer = after_steps(STEPS - 1)
-    ddp.state_dict()
-    train(ddp, optimizer, steps=range(STEPS - 1, STEPS))
-    with saying("after step 23, so it got the workers' common model", "write --total-steps 23"):
-        hidden(optimizer).log_summary()
-
-
-@CHECKS.add
-def the_log_says_if_a_script_has_gone_back_to_an_earlier_model(rank: int) -> None:
-    ddp, optimizer = after_steps(10)
-    best = copy.deepcopy(ddp.state_dict())
-    train(ddp, optimizer, steps=range(10, STEPS))
-    ddp.load_state_dict(best)
-    ddp.state_dict()
-    with saying("loaded other weights after step 24"):
-        hidden(optimizer).log_summary()
 
 
 @CHECKS.add

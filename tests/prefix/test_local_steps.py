@@ -27,7 +27,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from consensus_opt import ConsensusOptimizer, quantized_gradients
 from consensus_opt._advice import DIVERGING_RANKS
 from consensus_opt._prefix import notices, patches
-from consensus_opt._prefix.options import read_method
+from consensus_opt._prefix.options import Options, read_method
 from consensus_opt.cli import main
 from tests.support.harness import run_ranks
 from tests.support.launchers import Checks, run_checks
@@ -355,15 +355,13 @@ def adam_tells_the_step_of_a_checkpoint_without_a_clock(rank: int) -> None:
 
 
 @CHECKS.add
-def a_job_that_ends_early_or_late_says_so(rank: int) -> None:
+def a_job_that_ends_early_has_its_mean_and_a_late_one_says_so(rank: int) -> None:
     ddp = DDP(network())
     optimizer = adam(ddp)
-    with saying("ended early at step 5, and not at step 9", "write --total-steps 5"):
-        train(ddp, optimizer, steps=range(5))
-        hidden(optimizer).log_summary()
-    with saying("Training goes on after step 9", "write --total-steps 11"):
+    train(ddp, optimizer, steps=range(5))
+    assert not hidden(optimizer).workers.monitor.log.missing_mean()
+    with saying("Training goes on after step 9"):
         train(ddp, optimizer, steps=range(5, 11))
-        hidden(optimizer).log_summary()
 
 
 @CHECKS.add
@@ -485,17 +483,24 @@ def test_a_distributed_checkpoint_holds_worker_0_and_the_clock(tmp_path: Path) -
 
 
 def without_total_steps(rank: int, method: str) -> None:
-    patches.start(options(method, steps=None))
-    if method == "dppf":
-        with pytest.raises(ValueError, match="Add --total-steps N to consensus-opt run"):
-            expected()
-    else:
-        with saying("is the workers' common model, which streaming keeps close"):
-            assert are_equal(expected())
+    job = patches.start(options(method, steps=None))
+    if method == "controlled_streaming":
+        assert are_equal(expected())
+        return
+    with pytest.raises(ValueError, match="Add --total-steps N to consensus-opt run"):
+        expected()
+    if method != "dppf":
+        job.configure(Options.parse(options(method, steps=STEPS + 1)))
+        ddp = DDP(network())
+        with saying(
+            "before that is worker 0's", "and not at step 10", f"write --total-steps {STEPS}"
+        ):
+            train(ddp, optimizer := adam(ddp))
+            hidden(optimizer).log_summary()
 
 
-@pytest.mark.parametrize("method", ["controlled_streaming", "dppf"])
-def test_only_streaming_runs_without_the_number_of_steps(method: str) -> None:
+@pytest.mark.parametrize("method", ["controlled_streaming", "dppf", "gossip_sgd('ring')"])
+def test_only_a_push_and_gossip_need_the_number_of_steps(method: str) -> None:
     run_ranks(2, without_total_steps, method)
 
 

@@ -119,7 +119,7 @@ class ScriptHooks:
             if Connection.is_in_use:  # the script has gone on with a method of its own
                 each.retire()
             elif self.passes.sees_training:
-                each.show()
+                each.show(is_whole_read=True)
             elif each.has_values:
                 say_on_rank_0(_UNSEEN)
 
@@ -192,8 +192,7 @@ class ScriptHooks:
     def _read(self, original: Any, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         """Precede ``state_dict()``, and the copying or pickling of a module."""
         if not is_dynamo_compiling():
-            for each in self.show(lambda each: each.holds(module) and _is_readable(each)):
-                each.note_save()
+            self.show(lambda each: each.holds(module) and _is_readable(each))
         return original(module, *args, **kwargs)
 
     def _move(self, original: Any, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
@@ -206,8 +205,6 @@ class ScriptHooks:
         """Load over the common model. If the script loads just that, training goes on unchanged."""
         if not is_dynamo_compiling():
             self.show(lambda each: _is_in(each, module) and _is_readable(each))
-            for each in list(self.common_models):
-                each.saves.has_loaded |= _is_in(each, module)
         return original(module, *args, **kwargs)
 
 

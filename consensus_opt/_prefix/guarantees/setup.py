@@ -5,10 +5,11 @@ from __future__ import annotations
 from quantiphy import Quantity
 
 from consensus_opt._prefix.guarantees.channel import Connect
-from consensus_opt._prefix.guarantees.common_model import COMMON, CommonModel
+from consensus_opt._prefix.guarantees.common_model import CommonModel
 from consensus_opt._prefix.guarantees.statistics import Statistics, find_slots
 from consensus_opt._prefix.guarantees.weights import Weights
 from consensus_opt.backends import memory
+from consensus_opt.backends.base import BackendTransport
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.rounds._common import keeps_mean
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
@@ -22,7 +23,7 @@ _FP32_BYTES = 4
 def start_common_model(
     optimizer: ConsensusOptimizer,
     weights: Weights,
-    ranks: Transport,
+    ranks: BackendTransport,
     connect: Connect,
     is_wanted: bool,
 ) -> CommonModel:
@@ -34,8 +35,7 @@ def start_common_model(
     if is_enabled:
         common_model.enable()
         workers.latest_mean.is_wanted = True
-    if is_enabled and optimizer.method.topology is None:
-        common_model.saves.usual = COMMON
+        common_model.mean.connect(ranks, workers, not weights.needs_all_shards, common_model)
     log = workers.monitor.log
     log.start_note = f"{log.start_note} {note}".strip()
     return common_model

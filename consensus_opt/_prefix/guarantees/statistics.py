@@ -6,6 +6,7 @@ difference from the last mean. So statistics that never change, as of a frozen l
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -80,6 +81,11 @@ class Statistics:
         values = torch.cat(list(map(partial(_as_vector, device), buffers, self._sizes))).detach()
         return values.to(torch.promote_types(values.dtype, torch.float32))
 
+    @property
+    def own(self) -> Tensor | None:
+        """This rank's values after its latest training pass, if it has any."""
+        return self._noted
+
     def note(self) -> None:
         """Take the present values as those of the training, and not of the script's writing."""
         if self._channel is not None:
@@ -143,18 +149,30 @@ class Statistics:
         """Return the steps since the common values were those of the workers."""
         return step - self._common_at
 
-    def common_values(self) -> list[tuple[Tensor, Tensor]]:
-        """Return each buffer that the script has not written, with its common values."""
-        if self._common is None or self._noted is None:
+    def common_values(self, of_ranks: Sequence[Tensor] = ()) -> list[tuple[Tensor, Tensor]]:
+        """Return each buffer that the script has not written, with its common values.
+
+        Those are the mean of the ``own`` values of all ranks if these are given, or else the last.
+        """
+        common = self._mean_of(of_ranks) if of_ranks else self._common
+        if common is not None and not common.isfinite().all():
+            common = self._common
+        if common is None or self._noted is None:
             return []
         own = self._read()
         is_same = (bits_of(own) == bits_of(self._noted.to(own))).cpu().split_with_sizes(self._sizes)
-        found = zip(self._slots, self._common.split_with_sizes(self._sizes), is_same, strict=True)
+        found = zip(self._slots, common.split_with_sizes(self._sizes), is_same, strict=True)
         return [
             (buffer, values.view(buffer.shape))
             for slot, values, same in found
             if (buffer := slot.buffer()) is not None and buffer.is_contiguous() and same.all()
         ]
+
+    def _mean_of(self, of_ranks: Sequence[Tensor]) -> Tensor:
+        """Leave out what a bad batch has spoiled; equal values stay exact."""
+        values = torch.stack(list(of_ranks)).double().nan_to_num_(torch.nan, torch.nan, torch.nan)
+        is_mean = torch.from_numpy(np.repeat([s.is_mean for s in self._slots], self._sizes))
+        return torch.where(is_mean, values.nanmean(0), values[0]).to(of_ranks[0])
 
 
 def _as_vector(device: torch.device, buffer: Tensor | None, size: int) -> Tensor:

@@ -348,7 +348,7 @@ class Supervisor:
         common_model.statistics.note()
         common_model.statistics.send(self._steps)
         common_model.statistics.receive()
-        common_model.after_step(workers, self._steps, is_due=True)
+        common_model.renew(workers, self._steps)
         if not common_model.lacks_mean:
             return
         if not obstacles.workers_differ(workers):  # after the last step, the reference is older
@@ -413,6 +413,7 @@ class Supervisor:
             self.common_model.note_equal()
             return
         self.common_model.forget()
+        self.common_model.mean.withdraw()
         self._buffers.may_differ = True  # DDP would have broadcast them in the next pass
         self._follow_buffer_rule()
 
@@ -420,6 +421,7 @@ class Supervisor:
 
     def before_join(self) -> None:
         """Tell the ranks that still have data to send no more reports."""
+        self.common_model.mean.stop_stepping()
         self.common_model.statistics.repair()
         if self._channel.goes_through_horovod:  # Horovod's join must not begin beside a message
             self._drain()
@@ -441,6 +443,7 @@ class Supervisor:
             self.bad_steps.after_step(ends_skip=True)
             self.bad_steps.is_alert = False
         self._is_paused = False
+        self.common_model.renew(self._workers, self._steps)
 
     @property
     def steps_taken(self) -> int:

@@ -1,32 +1,14 @@
-"""benchmarks.guarantees and benchmarks.low_rank, in small."""
+"""benchmarks.low_rank, in small."""
 
 from __future__ import annotations
 
 import math
-from dataclasses import replace
-
-import pytest
 
 from benchmarks.common import store
 from benchmarks.common.launchers import ROOT
-from benchmarks.guarantees import lag
 from benchmarks.low_rank import runs as low_rank
 from benchmarks.real_size.jobs import TASKS
 from consensus_opt._auto import ladder
-
-
-def test_a_smaller_share_has_a_larger_lag(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(lag.TASKS, "GPT", replace(lag.TASKS["GPT"], steps=14))
-    default, small = (lag.Look(*lag.measure(0, "GPT", lag.METHODS[i])["looks"][0]) for i in (0, 3))
-    assert small.lag > 2 * default.lag
-    assert small.gap > default.gap
-
-
-def test_the_threshold_finds_nine_in_ten_large_gaps_of_the_stored_runs() -> None:
-    runs = store.read(ROOT / "benchmarks" / "results" / "guarantees.json")
-    looks = [lag.Look(*each) for run in runs for each in run.get("looks", ())]
-    large = [each for each in looks if each.gap > lag.LARGE_GAP]
-    assert sum(each.is_reported(lag.LARGE_LAG) for each in large) > 0.9 * len(large)
 
 
 def test_a_low_rank_row_trains_within_its_bytes() -> None:

@@ -1,0 +1,240 @@
+"""The workers' mean for a rank that asks for it between two steps, alone or not.
+
+The values that all workers have in common lag behind their mean. So the reader fetches each
+worker's weights, in a few bits beside those values. A rank makes one message for a turn and gives
+it to all who ask, so all readers compute bitwise the same mean. A rank that is behind answers when
+it has caught up. One that has trained on cannot go back, and answers with its later weights.
+
+Only the first rank of a worker sends and fetches weights, and its other ranks get them from it.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
+from contextlib import contextmanager, suppress
+from functools import partial
+from multiprocessing.util import Finalize
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from consensus_opt.backends import threads
+from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.peers import SILENT_SECONDS, Peers
+from consensus_opt.transports.compressors import remainders
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers
+
+_WEIGHTS, _STATISTICS, _LEAVES = "weights", "statistics", "leaves"
+_KEPT_TURNS = 32
+"""No rank is this far ahead of another, because each waits for the other's earlier reports."""
+_PARTING_SECONDS = 2.0
+"""Ranks that end within this time of each other send nothing at their end."""
+_THREAD = "consensus-opt mean"
+
+
+class Offer(NamedTuple):
+    """What a rank holds after a step. Other threads call its functions.
+
+    Attributes:
+        turn: Counts the steps, and whatever else has given all ranks new weights.
+        rows: Returns this worker's own weights, as vectors.
+        base: Returns the values that all workers had in common in this turn, or None.
+        statistics: This rank's running statistics in one vector, if there are any.
+    """
+
+    turn: int
+    rows: Callable[[], list[Tensor]]
+    base: Callable[[], list[Tensor] | None]
+    statistics: Tensor | None
+
+
+class Mean(NamedTuple):
+    """The mean of the weights, and the running statistics of each rank; all are on the CPU."""
+
+    rows: list[Tensor]
+    statistics: list[Tensor]
+
+
+class MeanOnRequest:
+    """Serves this rank's offer, and fetches those of the others; it is idle until ``connect``."""
+
+    def __init__(self) -> None:
+        self._tensors_lock = threading.RLock()
+        self._progress = threading.Condition()
+        self._offer: Offer | None = None
+        self._turn = 0
+        self._is_stepping = True
+        self._has_base_moved = False
+        self._gpu: torch.device | None = None
+        self._written: Any = None  # the event after which the GPU holds the offer
+        self._messages: dict[tuple[str, int, int], Future[bytes]] = {}
+        self._mean: Mean | None = None
+        self._is_leaving = threading.Event()
+        self._leave_lock = threading.Lock()
+
+    def connect(
+        self, ranks: BackendTransport, workers: Any, is_sharded: bool, owner: object
+    ) -> None:
+        """Serve until the owner is freed or the process ends; collective.
+
+        If it ``is_sharded``, each shard of a worker offers other rows.
+        """
+        own = [workers.transport.rank, workers.shards.rank if is_sharded else 0]
+        places = gather_numbers(ranks, own).tolist()
+        self._rank = ranks.rank
+        self._ranks = range(ranks.size)
+        self._first = places.index(own)
+        self._firsts = [places.index([each, own[1]]) for each in range(workers.transport.size)]
+        self._log = workers.monitor.log
+        device = workers.parameters().device
+        self._gpu = device if device.type == "cuda" else None
+        self._peers = Peers(ranks, self._answer)
+        workers.latest_mean.around_round = partial(self.changing, moves_base=True)
+        weakref.finalize(owner, threads.start, self._leave, _THREAD).atexit = False
+        Finalize(None, self._leave, exitpriority=2)  # unlike atexit, it serves forked ranks too
+
+    # ------------------------------------------------------------------ the training thread
+
+    @contextmanager
+    def changing(self, moves_base: bool = False) -> Iterator[None]:
+        """Return a block in which no other thread reads the tensors of the offer."""
+        with self._tensors_lock:
+            self._has_base_moved |= moves_base
+            yield
+            if self._gpu is not None:
+                self._written = torch.cuda.current_stream(self._gpu).record_event()
+
+    def offer(self, offer: Offer) -> None:
+        """Serve this from now on."""
+        with self.changing():
+            self._offer = offer
+            self._has_base_moved = False
+            self._mean = None
+        with self._progress:
+            self._turn = offer.turn
+            self._is_stepping = True
+            self._progress.notify_all()
+            for kind, rank, turn in list(self._messages):
+                if turn < offer.turn - (_KEPT_TURNS if rank == self._rank else 0):
+                    del self._messages[kind, rank, turn]
+
+    def withdraw(self) -> None:
+        """Free the offer, after a collective call has shown that no rank will ask for it."""
+        with self.changing():
+            self._offer = None
+            self._mean = None
+
+    def stop_stepping(self) -> None:
+        """Answer for later turns at once, because this rank has run out of data."""
+        with self._progress:
+            self._is_stepping = False
+            self._progress.notify_all()
+
+    def fetch(self) -> Mean | None:
+        """Return the mean of this turn, or None if there are no common values; not collective.
+
+        Raises:
+            OSError: If a rank cannot be reached.
+        """
+        offer = self._offer
+        if self._mean is None and offer is not None and (base := offer.base()):
+            weights, statistics = self._request(offer.turn)
+            sent = [data for each in weights if (data := each.result())]
+            vectors = [data for each in statistics if (data := each.result())]
+            dtype = torch.float32 if offer.statistics is None else offer.statistics.dtype
+            of_ranks = [remainders.from_bytes(each, dtype) for each in vectors]
+            self._mean = Mean(remainders.mean(sent, base), of_ranks)
+        return self._mean
+
+    # ------------------------------------------------------------------ messages
+
+    def _request(self, turn: int) -> tuple[list[Future[bytes]], list[Future[bytes]]]:
+        """Start to get the weights of all workers, and the statistics of all ranks."""
+        offer = self._offer
+        with_statistics = self._ranks if offer and offer.statistics is not None else ()
+        return (
+            [self._message(_WEIGHTS, rank, turn) for rank in self._firsts],
+            [self._message(_STATISTICS, rank, turn) for rank in with_statistics],
+        )
+
+    def _message(self, kind: str, rank: int, turn: int) -> Future[bytes]:
+        """Return a rank's message, which is made or fetched only once."""
+        key = kind, rank, turn
+        with self._progress:
+            if key not in self._messages:
+                get = self._make if rank == self._rank else self._receive
+                self._messages[key] = threads.start(partial(get, *key), _THREAD)
+            return self._messages[key]
+
+    def _receive(self, kind: str, rank: int, turn: int) -> bytes:
+        if kind == _WEIGHTS and self._rank != self._first:
+            return self._peers.ask(self._first, kind, rank, turn)
+        data = self._peers.ask(rank, kind, rank, turn)
+        self._log.bytes_sent += len(data)
+        return data
+
+    def _make(self, kind: str, _: int, turn: int) -> bytes:
+        """Return this rank's message; it is empty if there is no offer."""
+        self._wait_for(turn)
+        if kind == _STATISTICS:
+            values = self._offer and self._offer.statistics
+            with self._beside_training():
+                return b"" if values is None else values.cpu().numpy().tobytes()
+        if not self._tensors_lock.acquire(timeout=SILENT_SECONDS):
+            raise TimeoutError("a round waits for the rank that reads the model")
+        try:
+            if (offer := self._offer) is None:
+                return b""
+            is_same_base = turn == offer.turn and not self._has_base_moved
+            with self._beside_training():
+                base = offer.base()
+                return remainders.encode(offer.rows(), base, is_same_base) if base else b""
+        finally:
+            self._tensors_lock.release()
+
+    @contextmanager
+    def _beside_training(self) -> Iterator[None]:
+        """Copy from a GPU on a new stream, because NCCL may hold up that of the training."""
+        stream: Any = self._gpu and torch.cuda.Stream(self._gpu)  # type: ignore[no-untyped-call]
+        if stream is not None:
+            stream.wait_event(self._written)
+        with torch.cuda.stream(stream), torch._C.DisableTorchFunctionSubclass():
+            yield
+
+    def _wait_for(self, turn: int) -> None:
+        with self._progress:
+            self._progress.wait_for(
+                lambda: self._turn >= turn or not self._is_stepping, SILENT_SECONDS
+            )
+
+    def _answer(self, kind: str, rank: int, turn: int) -> bytes:
+        if kind != _LEAVES:
+            return self._message(kind, rank, turn).result()
+        self._wait_for(turn)
+        is_wanted = self._offer is not None and self._turn <= turn
+        if is_wanted and not self._is_leaving.wait(_PARTING_SECONDS):
+            weights, statistics = self._request(turn)
+            wait(weights + statistics)
+        return b""
+
+    def _leave(self) -> None:
+        """Let the ranks that go on fetch the last turn now, because they may still read it."""
+        with self._leave_lock:
+            if self._is_leaving.is_set():
+                return
+            self._is_leaving.set()
+            self.stop_stepping()
+            has_crashed = hasattr(sys, "last_value")
+            if self._offer is not None and not has_crashed:
+                request = _LEAVES, self._rank, self._turn
+                calls = [partial(self._peers.ask, rank, *request) for rank in self._ranks]
+                with suppress(RuntimeError):  # Python 3.12.0 to 3.12.2 start no thread at exit
+                    wait([threads.start(each, _THREAD) for each in calls])
+            self._peers.close()
+            self.withdraw()
+            self._messages = {}
