@@ -14,18 +14,23 @@ from inspect import getmodule, signature
 from threading import Timer, current_thread, main_thread
 from typing import Any
 
+from consensus_opt._prefix.horovod_elastic import Resets
 from consensus_opt._prefix.job import LACKS_COMMAND, PrefixedJob
 from consensus_opt._prefix.models import find_model
-from consensus_opt._prefix.notices import place, say
+from consensus_opt._prefix.notices import place, say, say_on_rank_0
 from consensus_opt.backends import launcher
 from consensus_opt.backends._horovod_guards import Handles, guarded, needs_guard
 from consensus_opt.backends.gradients.coordinator import Call, is_unguarded
+from consensus_opt.backends.lifelines import patience
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.errors import PeerError
+from consensus_opt.methods.description.writing import describe
 from consensus_opt.optimizer.state_dicts import without_entry
 from consensus_opt.patching import after_import, wrap
 from consensus_opt.quantized._limits import check_fixed_size
 from consensus_opt.rounds.engine import Engine
+from consensus_opt.rounds.monitoring._wording import named
+from consensus_opt.rounds.state_dict.format import METHOD
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
 _REPLACED = ("broadcast_parameters", "join", "shutdown")
@@ -44,7 +49,14 @@ def _patch(job: PrefixedJob, horovod: Any) -> None:
     if not hasattr(horovod, "DistributedOptimizer"):  # Horovod's compiled library is missing
         return
     guards = _Guards(job, horovod)
-    _wrap_everywhere(horovod, "DistributedOptimizer", partial(_create_optimizer, job, guards))
+    resets = Resets(job, partial(_connect_after_reset, job, guards))
+    create = partial(_create_optimizer, job, guards, resets)
+    _wrap_everywhere(horovod, "DistributedOptimizer", create)
+    if _is_elastic():
+        wrap(horovod.elastic, "run_fn", resets.run)
+    if _is_elastic() or os.environ.get("HOROVOD_CROSS_SIZE", "1") != "1":
+        # After a stall of the link, TCP may pause for as long again. Horovod would allow 30 s.
+        os.environ.setdefault("HOROVOD_GLOO_TIMEOUT_SECONDS", str(max(30, 3 * patience())))
     for name in (*filter(needs_guard, dir(horovod)), *_REPLACED):
         _wrap_everywhere(horovod, name, partial(guards.call, name))
     guards.guarded_join = horovod.join
@@ -55,13 +67,17 @@ def _patch(job: PrefixedJob, horovod: Any) -> None:
         _wrap_everywhere(horovod, "init", partial(_initialize, job, horovod))
 
 
+def _is_elastic() -> bool:
+    return os.environ.get("HOROVOD_ELASTIC") == "1"
+
+
 def _may_need_process_sets(job: PrefixedJob) -> bool:
     """Tell whether a worker may have several ranks; all ranks of a job get the same answer.
 
     If gloo cannot connect such workers, their rounds go through new process sets. Allowing these
     costs an all-gather in each of Horovod's cycles.
     """
-    if os.environ.get("HOROVOD_ELASTIC") == "1":
+    if _is_elastic():
         return False
     if job.options.replica_size is not None:
         return job.options.replica_size > 1
@@ -187,7 +203,7 @@ def _broadcast_unequal(original: Callable[..., Any], params: Any, root_rank: int
 
 
 def _create_optimizer(
-    job: PrefixedJob, guards: _Guards, original: Callable[..., Any], /, *args: Any, **kwargs: Any
+    job: PrefixedJob, guards: _Guards, resets: Resets, original: Any, /, *args: Any, **kwargs: Any
 ) -> Any:
     """Return our optimizer, or Horovod's if these arguments rule ours out; collective."""
     from consensus_opt.integrations import horovod as hvd
@@ -200,7 +216,7 @@ def _create_optimizer(
     if arguments["process_set"].process_set_id != 0:
         job.has_unreported_subgroup = True
         return original(*args, **kwargs)
-    if hvd.size() == 1:
+    if hvd.size() == 1 and not _is_elastic():
         return original(*args, **kwargs)
     if job.options.has_local_steps:  # these two only change how gradients would be sent
         arguments |= {"compression": hvd.Compression.none, "gradient_predivide_factor": 1.0}
@@ -211,7 +227,7 @@ def _create_optimizer(
         job.step_aside(f"under Horovod: {error}")
         return original(*args, **kwargs)
 
-    replica_size = _agree_on_replica_size(job)
+    replica_size = None if _is_elastic() else _agree_on_replica_size(job)
     arguments["named_parameters"] = named = list(arguments["named_parameters"] or ())
     model = None
     if job.options.has_local_steps:
@@ -227,9 +243,34 @@ def _create_optimizer(
         _is_scripts_own=False,
     )
     optimizer.register_state_dict_post_hook(_scripts_state)
+    if _is_elastic():  # the other ranks may be in the middle of training
+        job.is_handled = True
+        resets.add(optimizer)
+    else:
+        _follow(job, guards, optimizer)
+    return optimizer
+
+
+def _follow(job: PrefixedJob, guards: _Guards, optimizer: Any) -> None:
     job.follow(optimizer, partial(_connect_all_ranks, optimizer.transport.levels()[-1].backend))
     guards.activate()
-    return optimizer
+
+
+def _connect_after_reset(job: PrefixedJob, guards: _Guards, optimizer: Any) -> None:
+    """Connect the present ranks, with the method of rank 0; collective."""
+    from consensus_opt.backends.horovod import allgather_values
+
+    own = {METHOD: describe(optimizer.method)} if optimizer.workers.saves_method else {}
+    optimizer.follow_saved_method({"history": allgather_values(own, "method")[0]})
+    optimizer.workers.engine.replica_size = _agree_on_replica_size(job)
+    optimizer.set_method(optimizer.method)  # this connects, and lets auto() time its rung anew
+    if optimizer.clock:
+        say_on_rank_0(
+            f"After step {optimizer.clock}, training goes on with {named(optimizer.method)}, and "
+            f"the number of workers is {optimizer.transport.size}."
+        )
+    if place().size > 1:
+        _follow(job, guards, optimizer)
 
 
 def _connect_all_ranks(backend: str) -> Any:
@@ -258,5 +299,6 @@ def _agree_on_replica_size(job: PrefixedJob) -> ReplicaSize:
         transport = HorovodTransport()
         descriptions = gather_texts(transport, job.describe_rank())
     except PeerError as error:
-        raise PeerError(f"the ranks that Horovod has listed as missing {LACKS_COMMAND}") from error
+        text = f"the ranks that Horovod has listed as missing {LACKS_COMMAND}"
+        raise type(error)(text) from error
     return job.replica_size(descriptions)

@@ -191,6 +191,16 @@ class PrefixedJob:
             register_load_hook(supervisor.after_loading_workers)
         return supervisor
 
+    def forget_optimizers(self) -> None:
+        """Keep no guarantee for the optimizers so far, which will be followed anew."""
+        for common_model in list(self.script.common_models):
+            common_model.retire()
+        self.script.common_models.clear()
+        self.script.listeners.clear()
+        self.script.collectives.after_join()
+        self._optimizers = 0
+        self._logs.begin_training()
+
     def follow_block(self, optimizer: ConsensusOptimizer, names_saved_model: bool) -> None:
         """Apply ``--records`` and ``--total-steps``, if given, to the optimizer of a block."""
         monitor = optimizer.workers.monitor

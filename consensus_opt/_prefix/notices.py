@@ -96,9 +96,9 @@ def explain_long_wait(guard: Guard, timeout: float) -> None:
     """
     seconds = min(NOTICE_SECONDS, timeout / 2)
     text = (
-        f"Rank {place().rank} has waited {seconds:g} s for the other ranks in step(). That is "
-        "harmless while a whole model crosses a slow link, or while a rank evaluates or saves "
-        f"alone. {DIVERGING_RANKS}."
+        f"Rank {place().rank} has waited {seconds:g} s for the other ranks in step(). A rank may "
+        "have been stopped, or may evaluate or save alone, or a whole model may be crossing a slow "
+        f"link. A lost machine gets a line of its own. {DIVERGING_RANKS}."
     )
     threads.repeat(partial(_say_if_held, seconds, text), guard, seconds / 10, "consensus-opt waits")
 

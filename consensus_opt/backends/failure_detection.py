@@ -10,7 +10,7 @@ from functools import cache, partial
 from typing import Any, Protocol
 
 from consensus_opt._advice import DIVERGING_RANKS, advice
-from consensus_opt.backends import threads
+from consensus_opt.backends import lifelines, threads
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.errors import RankMismatchError
 from consensus_opt.transports.pipeline import DeferredError, is_in_background
@@ -157,6 +157,9 @@ def failure(
     transport: BackendTransport, peer: int | None, liveness: LivenessCheck | None, cause: Exception
 ) -> RuntimeError:
     """Run the liveness check and return the error to raise; without a result, blame ``peer``."""
+    if (lost := lifelines.lost()) is not None:
+        ranks = (m for m in range(transport.size) if transport.job_ranks[m] in lost.ranks)
+        return transport.peer_error(f"the {lost} is lost; restart the job", tuple(ranks))
     if liveness is not None:
         liveness.note(cause)
     if liveness is not None and is_in_background():

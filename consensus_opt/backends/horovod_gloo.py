@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 from consensus_opt._advice import advice
 from consensus_opt._log import warn
-from consensus_opt.backends import horovod_join, process_groups
+from consensus_opt.backends import horovod_join, lifelines, process_groups
 from consensus_opt.backends.gloo import GlooTransport
 from consensus_opt.backends.horovod import (
     ATTACHED,
@@ -50,10 +50,12 @@ def connect(
     ``name`` is one of ``TRANSPORTS``. By default Horovod keeps the groups of more than two ranks if
     it runs over MPI: MPI sums in another order than gloo, so the last bits of a mean would change.
     """
+    job = _Job(process_set, timeout)
+    if job.size == hvd.size():
+        lifelines.watch(job, hvd.mpi_enabled())
     if name == "horovod":
         world = HorovodTransport(process_set, timeout)
         return group_into_workers(world, replica_size, hvd.local_rank())
-    job = _Job(process_set, timeout)
     if name is None and hvd.mpi_enabled():
         job.largest_group = 2
     found = group_into_workers(job, replica_size, hvd.local_rank())

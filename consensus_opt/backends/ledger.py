@@ -61,6 +61,11 @@ class Ledger:
         return Operation(self.group, kind, self.begun[kind], ranks)
 
 
+def restart() -> None:
+    """Number the transports anew, as a process does that has just joined the job."""
+    _GROUPS.clear()
+
+
 @contextmanager
 def awaiting(operation: Operation | None) -> Iterator[None]:
     """Surround this thread's wait for an operation; None stands for one without a number."""

@@ -247,8 +247,9 @@ def _barrier(store: Any, ranks: Sequence[int], timeout: float) -> None:
 def fresh_store(is_alone: bool = False) -> Iterator[Any]:
     """Let new groups rendezvous under a store prefix that is unique to this restart.
 
-    torchrun keeps the store when it restarts ranks (``--max-restarts``). It still holds addresses
-    and failure reports of the dead processes, under group names that will be used again.
+    torchrun may keep the store when it restarts ranks (``--max-restarts``). It then holds addresses
+    and failure reports of the dead processes, under group names that will be used again. A new
+    store must not depend on the count of restarts, which is 0 on a node that replaces another.
 
     A rank that ``is_alone`` in its group gets a store in memory, and depends on no other node.
     """
@@ -256,7 +257,8 @@ def fresh_store(is_alone: bool = False) -> Iterator[Any]:
     default = dist.group.WORLD
     assert default is not None
     backend, store = groups[default]
-    attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
+    is_kept = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+    attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") if is_kept else "0"
     fresh = distributed_c10d.PrefixStore(f"consensus_opt/attempt {attempt}", store)
     if is_alone:
         fresh = distributed_c10d.PrefixStore("alone", _DIST.HashStore())

@@ -22,7 +22,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import distributed_c10d
 
-from consensus_opt.backends import process_groups
+from consensus_opt.backends import lifelines, process_groups
 from consensus_opt.backends.base import BackendTransport, HostStaging
 from consensus_opt.backends.connecting import connect_beside
 from consensus_opt.backends.failure_detection import LivenessCheck, failure
@@ -76,6 +76,7 @@ class TorchTransport(BackendTransport):
         bucket_bytes: int = 32 << 20,
     ) -> None:
         _check(group)
+        lifelines.watch_default_group()
         timeout = process_groups.job_timeout(group) if timeout is None else timeout
         super().__init__(timeout, bucket_bytes)
         self.group = group or dist.group.WORLD

@@ -30,7 +30,7 @@ from torch import nn
 
 from consensus_opt.checkpoint import drafts, folders, model_state
 from consensus_opt.checkpoint._marks import mark_of, marked, of_all_ranks
-from consensus_opt.checkpoint.files import check_readable, read, write
+from consensus_opt.checkpoint.files import check_readable, read, stand_in, write
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, raise_on_all_ranks
@@ -131,7 +131,8 @@ def load(
     continues bitwise identically.
 
     With a different number, every worker starts from the mean model, and worker m
-    takes the optimizer state and ``extra`` of saved worker ``m % saved_workers``.
+    takes the optimizer state and ``extra`` of saved worker ``m % saved_workers``. A worker whose
+    file is missing takes another's, so one node's disk is enough.
 
     Args:
         folder: The folder passed to :func:`save`, or one checkpoint's folder, even if renamed.
@@ -141,7 +142,7 @@ def load(
 
     Raises:
         FileNotFoundError: On every rank, if one of them sees no complete checkpoint.
-        RuntimeError: On every rank, if a file is damaged or missing, or is of another save.
+        RuntimeError: On every rank, if a file is damaged, or is of another save.
 
     Note:
         With a different number of workers the clock continues; the cycle of a time-varying topology
@@ -161,13 +162,17 @@ def _load(
     (number, files) = _file_index(model, optimizer)
     with raise_on_all_ranks(transport, f"load {state}"):
         saved = read(state / _COMPLETE)
-        if optimizer.workers.is_elastic:  # ranks change, and a node's own disk has one file
-            there = (m for m in (number, *range(saved)) if (state / worker_name(m, saved)).exists())
-            number = next(there, number)
-        worker = _read_worker(state, number % saved, saved)
+        paths = [state / worker_name(each, saved) for each in range(saved)]
+        present = [each for each in paths if each.exists()]
+        path = paths[number % saved]
+        if present and path not in present and not _has_private(model, optimizer):
+            is_usual = optimizer.workers.is_elastic  # ranks change, and a node's disk has one file
+            path = present[0] if is_usual else stand_in(path, present, number)
+        worker = _read_worker(path)
         same = saved == files
-        weights = worker["model"] if same else read(state / _MEAN)
-        _check_one_save(state, {mark_of(worker), mark_of(worker if same else weights)})
+        takes_mean = not same and (present == paths or (state / _MEAN).exists())
+        weights = read(state / _MEAN) if takes_mean else worker["model"]
+        _check_one_save(state, {mark_of(worker), mark_of(weights if takes_mean else worker)})
     if not optimizer.workers.is_elastic:  # a node that has left saves by itself
         _check_one_save(state, of_all_ranks(transport, mark_of(worker)))
     with raise_on_all_ranks(transport, f"load {state}"):
@@ -214,7 +219,7 @@ def members(folder: str | Path, step: int | None = None) -> list[dict[str, Any]]
     models = []
     marks = set()
     for number in range(workers):
-        worker = _read_worker(state, number, workers)
+        worker = _read_worker(state / worker_name(number, workers))
         models.append(worker["model"])
         marks.add(mark_of(worker))
     _check_one_save(state, marks)
@@ -281,9 +286,10 @@ def _write_optimizer(saving: folders.Save, optimizer: ConsensusOptimizer) -> dic
     return identical
 
 
-def _read_worker(state: Path, worker: int, workers: int) -> Any:
+def _read_worker(path: Path) -> Any:
     """Read a worker's file, with the frozen tensors back in its model."""
-    saved = read(state / worker_name(worker, workers))
+    saved = read(path)
+    state = path.parent
     if model_state.omitted(saved["model"]):
         _filled(saved["model"], state / (_FROZEN if (state / _FROZEN).exists() else _MEAN))
     return saved
@@ -362,7 +368,8 @@ def _find(folder: str | Path, step: int | None, transport: Transport) -> Path:
         if (step := int(min(steps))) < 0:
             raise FileNotFoundError(
                 f"rank {steps.index(step)} finds no complete state in {folder}; give the folder "
-                "that was given to consensus_opt.checkpoint.save, on a disk that every rank sees"
+                "that was given to consensus_opt.checkpoint.save, and on a new node copy it from "
+                "any other"
             )
     return states.get(step, _step_folder(folder, step))
 

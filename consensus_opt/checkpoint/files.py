@@ -14,6 +14,7 @@ from typing import IO, Any
 import numpy as np
 import torch
 
+from consensus_opt._log import warn
 from consensus_opt.checkpoint import copies, drafts
 from consensus_opt.checkpoint._marks import new_mark
 
@@ -32,6 +33,16 @@ def allowing_numpy() -> AbstractContextManager[None]:
         needed += [(maker, f"{package}.multiarray.{maker.__name__}") for maker in makers]
     allowed = torch.serialization.get_safe_globals()  # the user's own have to outlast the block
     return torch.serialization.safe_globals([each for each in needed if each not in allowed])
+
+
+def stand_in(missing: Path, present: list[Path], worker: int) -> Path:
+    """Return the files from which a worker resumes if its own were lost with a disk, and say so."""
+    found = present[worker % len(present)]
+    warn(
+        f"{missing} is missing, as after the loss of a disk. Its worker takes the weights and the "
+        f"optimizer's state from {found}, and its own part of the method's state begins anew"
+    )
+    return found
 
 
 def read(path: str | Path | IO[bytes], mmap: bool | None = None) -> Any:

@@ -14,6 +14,8 @@ import click
 _SITE = str(Path(__file__).absolute().parents[1] / "_prefix" / "_site")
 _OPTIONS = "PYTHON_CONSENSUS_OPT"
 """The deepspeed launcher exports this to all nodes, because its name begins with PYTHON."""
+_NEW_STORES = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE"
+"""Without it, the ranks that torchrun restarts find the addresses of the dead ones in its store."""
 _ISOLATED = re.compile(r"python[\d.]*( -[bBOPsu]+)* -[bBOPsu]*[EIS]")
 """Matches a Python with a flag that makes it ignore ``PYTHONPATH`` or ``sitecustomize``."""
 _CHECK = """import sys
@@ -153,10 +155,11 @@ def _variables(options: str) -> dict[str, str]:
         "PYTHONPATH": os.pathsep.join(paths),
         _OPTIONS: options,
         "NCCL_LAUNCH_ORDER_IMPLICIT": os.environ.get("NCCL_LAUNCH_ORDER_IMPLICIT", "1"),
+        _NEW_STORES: os.environ.get(_NEW_STORES, "1"),
     }
-    interfaces = os.environ.get("GLOO_SOCKET_IFNAME")
-    if interfaces:  # deepspeed and mpirun do not pass it on under its own name
-        variables[f"{_OPTIONS}_IFNAME"] = interfaces
+    for name in "GLOO_SOCKET_IFNAME", "CONSENSUS_OPT_PATIENCE":
+        if os.environ.get(name):  # deepspeed and mpirun do not pass it on under its own name
+            variables[f"{_OPTIONS}_{name.rpartition('_')[2]}"] = os.environ[name]
     return variables
 
 

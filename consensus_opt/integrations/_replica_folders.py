@@ -18,6 +18,7 @@ from consensus_opt.checkpoint import copies, drafts, files, folders
 from consensus_opt.migrations import interrupted_saves
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.transports import Transport
+from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
 _MARK = "mark"
 _COUNT = "workers"
@@ -73,29 +74,44 @@ def count(parent: Path) -> int:
     """Return the number of saved replicas."""
     parent = drafts.current(parent)
     saved = files.read_number(drafts.current(folder(parent, 0)) / _COUNT)
-    saved = saved or len(list(parent.glob("replica_*")))
+    saved = saved or max(_numbers(parent), default=-1) + 1
     if not saved:
         raise FileNotFoundError(
             f"{parent} holds no {folder('', 0)}; pass the folder that was "
-            "passed to consensus_opt.integrations.fsdp.save, on a disk that every rank sees"
+            "passed to consensus_opt.integrations.fsdp.save, and on a new node copy it from another"
         )
     return saved
 
 
+def _numbers(parent: Path) -> list[int]:
+    """Return the replicas whose folders are on this disk."""
+    names = (re.fullmatch(r"replica_(\d+)", each.name) for each in parent.glob("replica_*"))
+    return sorted(int(name[1]) for name in names if name)
+
+
 def to_load(parent: Path, replica: int) -> tuple[Path, Path]:
-    """Return the folder to load for a saved replica, and that of the saved replica 0."""
-    own, first = (drafts.current(folder(drafts.current(parent), m)) for m in (replica, 0))
+    """Return the folder to load for a saved replica, and the first one on this disk."""
+    numbers = replica, min(_numbers(drafts.current(parent)), default=0)
+    own, first = (drafts.current(folder(drafts.current(parent), m)) for m in numbers)
     for each in own, *interrupted_saves.complete_drafts(folder(parent, replica)):
         if each.exists() and _mark_in(each) == _mark_in(first):
             return each, first
     if not own.exists():
-        return own, first
+        return files.stand_in(own, [first], replica), first
     warn(
         f"{own} is of another save than {first}, so this replica loads the second; to continue "
         "exactly, save on all replicas together, and copy the folder as a whole",
         stacklevel=4,
     )
     return first, first
+
+
+def compare_disks(first: Path, others: Transport) -> None:
+    """Raise on all replicas if their disks hold different saves; collective."""
+    if len(set(gather_texts(others, _mark_in(first) or ""))) > 1:
+        raise RuntimeError(
+            f"the nodes hold different saves in {first.parent}; copy one node's folder to all"
+        )
 
 
 def read_metadata(replica: Path) -> Metadata:

@@ -141,8 +141,8 @@ def save(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) ->
     """Save model, optimizer and method state with ``torch.distributed.checkpoint``; collective.
 
     Each replica has a folder of its own, ``FOLDER/replica_R``, because replicas differ between
-    rounds. Frozen tensors that are identical on all replicas are only in the first folder. To
-    export one model, save its state dict inside ``with optimizer.averaged():``.
+    rounds. Replicas on the first one's disk leave out the frozen tensors that all have in common.
+    To export one model, save its state dict inside ``with optimizer.averaged():``.
 
     Returns:
         The folder of this replica.
@@ -151,12 +151,13 @@ def save(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) ->
     shards, others = optimizer.workers.shards, _begin(Call.SAVE, optimizer)
     states, optimizer_state = get_state_dict(model, optimizer.inner)
     frozen = _common(states, optimizer, others)
-    if optimizer.transport.rank > 0:
-        states = {name: value for name, value in states.items() if name not in frozen}
     blob = io.BytesIO()
     torch.save(optimizer.state_dict()[KEY], blob)
     state = {"model": states, "optimizer": optimizer_state, f"{KEY}_{shards.rank}": blob.getvalue()}
     with _replica_folders.saving(Path(folder), optimizer, others) as writer:
+        sees_first = _replica_folders.folder(Path(writer.path).parent, 0).exists()
+        if optimizer.transport.rank > 0 and gather_numbers(shards, [sees_first]).all():
+            state["model"] = {name: value for name, value in states.items() if name not in frozen}
         try:
             save_state(state, storage_writer=writer, process_group=shards.group)
         except CheckpointException as error:  # it derives from BaseException only
@@ -169,7 +170,8 @@ def load(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) ->
     """Load what :func:`save` saved; collective.
 
     With the same mesh shape, training continues bitwise identically. Otherwise replica m loads
-    saved replica ``m % saved_replicas``, resharded if the number of shards differs.
+    saved replica ``m % saved_replicas``, resharded if the number of shards differs. A replica whose
+    folder is missing loads the first one on its disk.
 
     Raises:
         FileNotFoundError: If the folder holds no checkpoint.
@@ -182,6 +184,7 @@ def load(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) ->
         path, first = _replica_folders.to_load(Path(folder), replica)
         metadata = _replica_folders.read_metadata(path)
         _replica_folders.check_values(path, shards)
+    _replica_folders.compare_disks(first, others)
     _load_model(model, path, first, shards.group)
     saved_shards = sum(key.startswith(f"{KEY}_") for key in metadata.state_dict_metadata)
     own = f"{KEY}_{shards.rank % saved_shards}"

@@ -71,6 +71,9 @@ class Connection(Wrapper):
             keeper.connect(new, restarted=True)
             keeper.checks.start([])
             new.attach(self)
+            keeper.route.transport = new
+            keeper.route_gradients()
+            keeper.open()
         elif not self._is_connected:
             if self._shards > 1:
                 raise RuntimeError(

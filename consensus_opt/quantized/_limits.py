@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import os
 
-from consensus_opt._advice import advice
+from consensus_opt._advice import UNDER_PREFIX, advice
 from consensus_opt.elastic.store import STORE, configured_address
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.transport import Transport
 
 
 def check_fixed_size() -> None:
-    """Raise ``ValueError`` in an elastic job."""
-    if configured_address() or os.environ.get("HOROVOD_ELASTIC") == "1":
-        cause = STORE if configured_address() else "HOROVOD_ELASTIC"
+    """Raise ``ValueError`` in an elastic job, unless the prefix follows Horovod's resets."""
+    is_horovods = os.environ.get("HOROVOD_ELASTIC") == "1" and not UNDER_PREFIX.is_set()
+    if configured_address() or is_horovods:
         raise ValueError(
             advice(
                 "this job is elastic, and quantized_gradients() needs the same ranks in every "
                 "backward pass; write controlled_streaming(), or start a job of fixed size",
-                f"{cause} is set, so this job is elastic, and consensus-opt run needs a job of "
+                f"{STORE} is set, so this job is elastic, and consensus-opt run needs a job of "
                 "fixed size",
             )
         )

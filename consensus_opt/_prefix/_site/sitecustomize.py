@@ -14,27 +14,34 @@ _HERE = os.path.dirname(os.path.abspath(__file__))
 
 
 def _start():
-    """Import the package and install its patches, or say that this Python lacks it."""
+    """Install the package's patches and return True, or say that this Python lacks it."""
     try:
         patches = import_module("consensus_opt._prefix.patches")
     except ImportError as error:
         effect = "--method has no effect" if "method=" in _OPTIONS else "Nothing is quantized"
         text = "consensus_opt: {} in {} ({}); install consensus-opt there.\n"
         sys.stderr.write(text.format(effect, sys.executable, error))
-    else:
-        patches.start(_OPTIONS)
+        return False
+    patches.start(_OPTIONS)
+    return True
 
 
-def _start_before(owner, name):
+def _start_before(owner, name, then=lambda: None):
     """Wrap a function of torch, so that the patches are installed before it runs."""
     original = getattr(owner, name)
 
     @functools.wraps(original)
     def call(*args, **kwargs):
-        _start()
-        return original(*args, **kwargs)
+        has_started = _start()
+        original(*args, **kwargs)
+        if has_started:
+            then()
 
     setattr(owner, name, call)
+
+
+def _watch_machines():
+    import_module("consensus_opt.backends.lifelines").watch_default_group()
 
 
 def _select_interfaces():
@@ -71,7 +78,8 @@ if _OPTIONS and sys.version_info >= (3, 10):
     after_import = _patching["after_import"]
     after_import("torch.optim", lambda optim: _start_before(optim.Optimizer, "__init__"))
     after_import(
-        "torch.distributed.distributed_c10d", lambda c10d: _start_before(c10d, "_update_default_pg")
+        "torch.distributed.distributed_c10d",
+        lambda c10d: _start_before(c10d, "_update_default_pg", then=_watch_machines),
     )
     after_import("deepspeed", lambda _: _start())
     after_import("horovod.torch", lambda _: _start())

@@ -363,6 +363,12 @@ def coordinators() -> list[Coordinator]:
     return list(_COORDINATORS.values())
 
 
+def restart() -> None:
+    """Forget the earlier ranks, as a process has that has just joined the job."""
+    _COORDINATORS.clear()
+    _tickets.restart()
+
+
 def end_passes() -> None:
     """Tell the coordinators that a backward pass has ended."""
     for coordinator in coordinators():

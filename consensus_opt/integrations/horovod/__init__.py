@@ -22,11 +22,13 @@ from consensus_opt.integrations.horovod._options import is_quantized, refuse_gra
 from consensus_opt.integrations.horovod._state import broadcast_parameters, broadcast_state, follow
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.optimizer._change import keeper_for
 from consensus_opt.optimizer.arguments import check_kinds
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers
 from consensus_opt.optimizer.split_models import refuse_split_model
 from consensus_opt.patching import find_caller
-from consensus_opt.transports import Transport
+from consensus_opt.rounds.guard import Guard
+from consensus_opt.transports import SoloTransport, Transport
 from consensus_opt.transports.pipeline import finish_rounds
 
 __all__ = [
@@ -137,6 +139,19 @@ class DistributedOptimizer(ConsensusOptimizer):
             if not hasattr(optimizer, name):  # an inner optimizer of Horovod keeps its own
                 setattr(self, name, value)
         follow(self)
+
+    def _disconnect(self) -> None:
+        """Keep only the method and the clock, until the workers connect after a reset."""
+        old = self._keeper
+        alone = SoloTransport()
+        old.configure(transport=alone, guard=Guard(alone, alone))
+        old.route.transport = alone
+        old.route.within_worker()
+        old.monitor.granted = 0
+        old.monitor.reading = None
+        new = keeper_for(old.context.inventory, self.method)
+        self._install(new, is_named=old.context.saves_method)
+        self._settle()
 
     def set_backward_passes_per_step(self, passes: int) -> None:
         """Set the attribute, and tell an inner optimizer of Horovod."""

@@ -45,7 +45,7 @@ class HorovodEngine(Engine):
             )
         self._name = name
         self._process_set, self._timeout, self._initialization = process_set, timeout, object()
-        self._replica_size, elastic = replica_size, os.environ.get("HOROVOD_ELASTIC") == "1"
+        self.replica_size, elastic = replica_size, os.environ.get("HOROVOD_ELASTIC") == "1"
         is_subset = getattr(process_set, "process_set_id", None) not in (None, 0)
         if replica_size not in (None, 1) and (elastic or is_subset):
             raise ValueError(
@@ -68,7 +68,7 @@ class HorovodEngine(Engine):
         self._initialization, ranks = initialization(), self._process_set
         if getattr(ranks, "process_set_id", None) and not ranks.included():
             return SoloTransport()
-        return connect(ranks, self._timeout, self._replica_size, self._name)
+        return connect(ranks, self._timeout, self.replica_size, self._name)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def watch(self, on: bool) -> None:

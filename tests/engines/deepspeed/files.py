@@ -109,8 +109,10 @@ def local_disks(folder: Path) -> dict[Any, Any]:
             train(engine, [step]).save_checkpoint(disk, "last")
         saved = weights(engine)
         train(engine, [2]).load_checkpoint(disk)
-        refused = error(lambda engine=engine, other=other: engine.load_checkpoint(other))
-        found[stage] = torch.equal(weights(engine), saved), engine.global_steps, refused
+        found[stage] = torch.equal(weights(engine), saved), engine.global_steps
+        with pytest.warns(UserWarning, match="is missing, as after the loss of a disk"):
+            engine.load_checkpoint(other)
+        found[stage] += saved, weights(engine)
     return found
 
 

@@ -163,10 +163,11 @@ def test_a_save_that_fails_does_not_become_the_latest(four: Reports) -> None:
 @pytest.mark.parametrize("stage", [0, 2, 3])
 @needs("local_disks")
 def test_nodes_resume_from_disks_of_their_own(four: Reports, stage: int) -> None:
-    for report in four:
-        same, step, (kind, text) = report["local_disks"][stage]
-        assert (same, step, kind) == (True, 2, "FileNotFoundError")
-        assert "another node's disk" in text
+    """With each other's disks, they get each other's weights."""
+    for rank, report in enumerate(four):
+        same, step, _, from_other_disk = report["local_disks"][stage]
+        assert (same, step) == (True, 2)
+        assert from_other_disk.equal(four[(rank + 2) % 4]["local_disks"][stage][2])
 
 
 @pytest.mark.parametrize("name", ["whole", "stage_2", "stage_3"])

@@ -17,7 +17,7 @@ import torch
 
 from consensus_opt._log import warn
 from consensus_opt.checkpoint._marks import NO_MARK, mark_of
-from consensus_opt.checkpoint.files import intact
+from consensus_opt.checkpoint.files import intact, stand_in
 from consensus_opt.integrations.deepspeed._checkpoints import layout
 from consensus_opt.integrations.deepspeed._checkpoints.failures import on_all_ranks
 from consensus_opt.integrations.deepspeed._library import all_gather
@@ -71,7 +71,10 @@ def first_model(folders: list[Path]) -> Any:
 
 
 def of_worker(folders: list[Path], worker: int, reads_shards: bool = True) -> WorkerFiles | None:
-    """Return the files that a worker loads: worker 0's, if its own are of another save."""
+    """Return the files that a worker loads: worker 0's, if its own are of another save.
+
+    If its own are missing, it loads those of any worker on this disk.
+    """
     first = _first(folders, reads_shards)
     folder = folders[worker % len(folders)]
     if first is not None and folder == first.folder:
@@ -80,6 +83,8 @@ def of_worker(folders: list[Path], worker: int, reads_shards: bool = True) -> Wo
         _warn([folder], first, "this worker loads the files of worker 0")
         return first
     if len(folders) > 1:
+        if model_file(folder) is None and (present := list(filter(model_file, folders))):
+            folder = stand_in(folder, present, worker)
         layout.check_present(folder)
     own = _survey(folder, reads_shards)
     if first is None or own is None:
@@ -129,12 +134,17 @@ def _loaded(folder: Path, reads_shards: bool) -> set[Path]:
 
 
 def compare_disks(root: Path, tag: str) -> None:
-    """Raise on all ranks if the disks of the nodes hold different saves; collective."""
+    """Raise on all ranks if the disks of the nodes hold different saves, or none; collective."""
     with on_all_ranks(f"load {root / tag}"):
         folders = layout.worker_folders(root, tag)
         model = first_model(folders)
     marks = all_gather(mark_of(model) if model else None)
     found = {mark: rank for rank, mark in enumerate(marks) if mark is not None}
+    if found and None in marks:
+        raise FileNotFoundError(
+            f"rank {marks.index(None)} finds no worker's files in {folders[0]}; copy {root} to its "
+            "node from any remaining worker"
+        )
     if len(found) > 1:
         raise RuntimeError(
             f"{folders[0]} holds different saves on the disks of ranks {sorted(found.values())}; "

@@ -28,7 +28,7 @@ import torch.distributed as dist
 from consensus_opt._advice import advice
 from consensus_opt.checkpoint import drafts
 from consensus_opt.checkpoint._marks import new_mark
-from consensus_opt.checkpoint.files import allowing_numpy
+from consensus_opt.checkpoint.files import allowing_numpy, stand_in
 from consensus_opt.errors import PeerError
 from consensus_opt.integrations.deepspeed._checkpoints import (
     checksums,
@@ -93,6 +93,9 @@ def find_other_sharding(engine: Any, root: Path, tag: Any, options: dict[str, An
     model = saves.first_model(folders)
     if not model.get("param_shapes") or model["dp_world_size"] == engine.seq_dp_world_size:
         return None
+    first = min(all_gather(next(m for m, each in enumerate(folders) if saves.model_file(each))))
+    if first > 0:
+        folders = [stand_in(folders[0], [folders[first]], 0)]
     return Saved(folders, model["dp_world_size"], frozenset(model["module"]))
 
 
@@ -198,11 +201,12 @@ def _collect(saved: Saved, target: Path | None, errors: list[Exception]) -> None
     listings = all_gather(own)
     for name in sorted(set().union(*listings)):
         holders = [rank for rank, listing in enumerate(listings) if name in listing]
+        plain_name = Path(name).name.removeprefix(layout.PREFIX)
         if target is not None and name in own:
             with deferring(errors):
-                _link(folder / name, target / name)
+                _link(folder / name, target / plain_name)
         if len(holders) < len(listings):
-            copy_to = None if target is None or name in own else target / Path(name).name
+            copy_to = None if target is None or name in own else target / plain_name
             _broadcast_file(folder / name, listings[holders[0]][name], holders[0], copy_to, errors)
             if copy_to is not None and not errors:
                 with deferring(errors):
