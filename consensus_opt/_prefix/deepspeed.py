@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
+from consensus_opt._prefix.deepspeed_norm import EngineNorm
 from consensus_opt._prefix.deepspeed_weights import register_load_hook, supervise_engine, weights_of
 from consensus_opt._prefix.job import PrefixedJob
 from consensus_opt._prefix.notices import say_on_rank_0
@@ -72,8 +73,11 @@ def _initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[],
     with block.only_config(arguments):
         result = start(arguments | {"config": config}, _is_scripts_own=False)
     optimizer = consensus_of(result[0])
-    optimizer.workers.monitor.log.start_note = workers.note
+    log = optimizer.workers.monitor.log
+    log.start_note = f"{workers.note} {log.start_note}".strip()
     engine = result[0]
+    if job.options.has_local_steps:
+        EngineNorm(engine, optimizer)
     job.follow(
         optimizer,
         weights=weights_of(engine, optimizer),

@@ -27,6 +27,7 @@ from consensus_opt._prefix import (
     hidden_optimizer,
     horovod,
 )
+from consensus_opt._prefix.guarantees.norms import NORMS
 from consensus_opt._prefix.job import PrefixedJob
 from consensus_opt._prefix.notices import place
 from consensus_opt._prefix.options import Options
@@ -68,6 +69,7 @@ def start(options: str, earlier: PrefixedJob | None = None) -> PrefixedJob:
     adopters = _patch_engines(job)
     if job.options.has_local_steps:
         job.script.install(job.options.has_common_model)
+        NORMS.install()
         frameworks.install(job)
         distributed_checkpoint.install()
         hidden_optimizer.install(job, adopters)

@@ -28,18 +28,19 @@ class BadSteps:
     Attributes:
         is_due: Whether all ranks are about to skip a step.
         is_alert: Whether no step was healthy on all ranks since the last bad one, or the start.
+        has_shown: Whether the gradients hold the NaN for that.
         dropped: The steps that the script has skipped without a call of ``step()``.
     """
 
     def __init__(self, workers: Any) -> None:
         self.is_due = False
         self.is_alert = True
+        self.has_shown = False
         self.dropped = 0
         self._workers = workers
         self._is_healthy: Tensor | bool = True  # since the last message
         self._passes = 0  # the backward passes since the last step
         self._usual_passes = 1
-        self._has_shown = False
 
     def _gradients(self) -> list[Tensor]:
         found: list[Tensor] = self._workers.route.gradients(self._workers.engine.parameters())
@@ -55,7 +56,7 @@ class BadSteps:
 
     def before_backward(self) -> None:
         """Find out whether the script has skipped the step, or is still accumulating for it."""
-        if not self._has_shown or self._passes < self._usual_passes:
+        if not self.has_shown or self._passes < self._usual_passes:
             return
         gradients = self._gradients()
         if not gradients or self._are_finite(gradients):
@@ -70,7 +71,7 @@ class BadSteps:
             return
         for gradient in self._gradients():
             gradient.detach().fill_(torch.nan)
-            self._has_shown |= gradient.numel() > 0
+            self.has_shown |= gradient.numel() > 0
 
     def clear(self, is_reported: bool) -> None:
         """Replace the gradients by zeros unless all are finite."""
@@ -95,7 +96,7 @@ class BadSteps:
         if self._workers.route.skip_update():
             return True
         self.clear(is_reported=False)
-        self._has_shown = False  # the backward pass of a closure is no sign of a skip
+        self.has_shown = False  # the backward pass of a closure is no sign of a skip
         self._workers.skip_update()
         return False
 
@@ -110,7 +111,7 @@ class BadSteps:
 
     def _end_skip(self) -> None:
         self.is_due = False
-        self._has_shown = False
+        self.has_shown = False
         self._passes = 0
 
     def take_report(self) -> Tensor | int:

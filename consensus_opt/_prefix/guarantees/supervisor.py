@@ -22,6 +22,7 @@ from consensus_opt._prefix.guarantees.bad_steps import BadSteps
 from consensus_opt._prefix.guarantees.buffers import BroadcastBuffers
 from consensus_opt._prefix.guarantees.channel import Channel, Connect, Message, connect_watched
 from consensus_opt._prefix.guarantees.common_model import CommonModel
+from consensus_opt._prefix.guarantees.norms import NORMS
 from consensus_opt._prefix.guarantees.script import ScriptHooks
 from consensus_opt._prefix.guarantees.setup import start_common_model
 from consensus_opt._prefix.guarantees.watchdog import Watchdog
@@ -120,6 +121,7 @@ class Supervisor:
         weakref.finalize(self, WeakHook(self.common_model.outlive_optimizer)).atexit = False
         workers.monitor.checks_unaveraged = False
         self._script.listeners[self] = None
+        NORMS.supervisors[self] = None
         self._script.common_models[self.common_model] = None
         store = self._channel.transport.store
         self._watchdog = Watchdog(job.script.collectives, store, *self._channel.place)
@@ -136,6 +138,11 @@ class Supervisor:
     def is_active(self) -> bool:
         """Whether the optimizer takes local steps, and no other has taken over its parameters."""
         return self._workers.has_rounds and not (self._is_superseded or Connection.is_in_use)
+
+    @property
+    def channel(self) -> Channel:
+        """It reaches all ranks beside the rounds."""
+        return self._channel
 
     @property
     def _is_first_step(self) -> bool:
@@ -199,6 +206,7 @@ class Supervisor:
         if not self._is_stepping:
             return
         self._steps += 1
+        NORMS.after_step()
         self._script.note_step(self.number, is_first=self._is_new and self._steps == 1)
         if not self._workers.has_rounds:
             self.common_model.note_equal()
@@ -285,7 +293,7 @@ class Supervisor:
             has_written_buffer=follows_ddp and self._buffers.take_new_write(),
             buffers=self._buffers.checksum() if follows_ddp else 0,
         )
-        message = self._channel.start_gather(report)
+        message = self._channel.start_gather([*report, *NORMS.take_report()])
         self._reports.append((self._steps, message))
         self._reported_at = self._steps
         return message if report.has_written_buffer else None
@@ -296,6 +304,7 @@ class Supervisor:
         if not all(reports.is_present):
             self._is_paused = True
             return False
+        NORMS.read(message()[:, len(reports) :])
         self._buffers.may_differ = len(set(reports.buffers)) > 1
         if any(reports.has_communicated):
             self._obstacle = obstacles.COMMUNICATES
@@ -311,7 +320,12 @@ class Supervisor:
         return any(reports.has_bad_gradient)
 
     def _wait_for(self, message: Message) -> Report:
-        return Report(*message().T.tolist())
+        return Report(*message()[:, : len(Report._fields)].T.tolist())
+
+    def exchange_norms(self) -> None:
+        """Wait for the ranks' gradient norms, in a step that has no earlier ones; collective."""
+        if not self._is_paused:
+            self._read(self._channel.start_gather([*Report(), *NORMS.take_report()]))
 
     def _follow_buffer_rule(self) -> None:
         rule = self._workers.route.broadcasts_buffers()
@@ -426,7 +440,8 @@ class Supervisor:
         if self._channel.goes_through_horovod:  # Horovod's join must not begin beside a message
             self._drain()
         elif not self._is_paused:
-            self._reports.append((self._steps, self._channel.start_gather(Report(is_present=0))))
+            last = [*Report(is_present=0), *NORMS.take_report()]
+            self._reports.append((self._steps, self._channel.start_gather(last)))
 
     def after_join(self, steps: list[int]) -> None:
         """Go on together, given the ``steps_taken`` of all ranks; collective."""
@@ -436,6 +451,7 @@ class Supervisor:
             self._channel.close()
             self._channel = Channel(self._connect)
             self._reports.clear()
+            NORMS.restart()
             self.common_model.statistics.restart(self._connect)
             self._steps = max(steps)
             self._reported_at = 0

@@ -19,6 +19,7 @@ from consensus_opt.patching import patched
 from consensus_opt.quantized._steps import ReducingEngine
 from consensus_opt.rounds.engine import Counters, Engine
 from consensus_opt.transports import Transport
+from consensus_opt.transports.tensors import norms
 
 _LOSS_SCALE = "cur_scale cur_iter last_overflow_iter cur_hysteresis"
 
@@ -159,7 +160,7 @@ class Masters:
         optimizer = self.engine.optimizer
         if not hasattr(optimizer, "_global_grad_norm"):
             gradients = [p.grad for p in self.engine.module.parameters() if p.grad is not None]
-            norm = float(torch.nn.utils.get_total_norm(gradients))
+            norm = float(norms(gradients).norm()) if gradients else 0.0
             return lambda: norm
         scaled = type(optimizer).__name__ == "FP16_UnfusedOptimizer"
         scale = float(optimizer.loss_scale) if scaled else 1.0
