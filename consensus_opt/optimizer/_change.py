@@ -1,7 +1,7 @@
 """Changes the method of a running job: by ``set_method()``, or by loading a job that called it.
 
-``auto()`` makes its changes in the same way, at the end of a step, and so does a streaming method
-that falls back on identical workers.
+``auto()`` makes its changes in the same way, at the end of a step, and so do local steps
+that fall back on identical workers.
 
 A change makes a keeper for the new method, which takes over the clock, the transports, the log and
 the gradient route of the old one. That sends no message, so a load can do it. What is collective
@@ -28,11 +28,11 @@ from consensus_opt.optimizer.grad_scaler import scalers_of
 from consensus_opt.optimizer.loads import Loads
 from consensus_opt.optimizer.schedulers import progress_of_schedulers
 from consensus_opt.optimizer.side_by_side import Member
-from consensus_opt.quantized._identical import make_identical
+from consensus_opt.quantized._identical import average_differing, make_identical
 from consensus_opt.quantized._steps import GradientSteps
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds.keeper import Keeper
-from consensus_opt.rounds.monitoring.risks import WORDING, Risk
+from consensus_opt.rounds.monitoring.risks import WORDING, Risk, may_fall_back
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.rounds.state_dict.format import METHOD
@@ -173,12 +173,32 @@ class MethodChanges(Collectives):
             return False
         return True
 
+    def _heed_adalora(self) -> None:
+        """Begin with identical workers if the model has AdaLoRA's singular values."""
+        context = self._keeper.context
+        names = [*context.inventory.shared()]
+        names += [
+            name for model in context.inventory.models for name, _ in model.named_parameters()
+        ]
+        may_differ = context.has_rounds or context.method.auto is not None
+        if not (may_differ and any(".lora_E." in name for name in names)):
+            return
+        try:
+            new = self._checked_keeper(recipes.quantized_gradients())
+        except (TypeError, ValueError, RuntimeError) as error:
+            raise self._refusal(Risk.ADALORA, str(error).partition(";")[0]) from None
+        self._first_method = new.context.method
+        self._install(new, is_named=False)
+        new.monitor.log.start_note = f"It takes no local steps, because {WORDING[Risk.ADALORA][0]}."
+
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _heed_risks(self) -> None:
-        """Under a streaming method, follow a step, and fall back after it if that is due."""
-        if self._falls_back and self._keeper.context.has_rounds:
-            self._member = self._member or Member(self._keeper.context)
-            if risk := self._member.note_step(self._keeper.monitor.risk):
+        """Follow a local step, and fall back after it if that is due."""
+        context = self._keeper.context
+        if self._falls_back and context.has_rounds:
+            self._member = self._member or Member(context)
+            risk = self._member.note_step(self._keeper.monitor.risk)
+            if risk is Risk.FROZEN or (risk and may_fall_back(context.method)):
                 self._defer(partial(self._fall_back, risk, self._member))
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -202,6 +222,11 @@ class MethodChanges(Collectives):
             return
         if risk is Risk.DATA:
             _shrink_second_moments(self._keeper)
+        if risk is Risk.FROZEN:  # the mean model lacks those that an engine with masters holds
+            context = self._keeper.context
+            frozen = context.diagnostics.frozen.tensors(context.inventory)
+            with context.guard.hold():
+                average_differing(context, list(frozen.values()))
         reason, _ = WORDING[risk]
         if self._on_risk is not None:
             self._on_risk(reason)
@@ -230,11 +255,11 @@ class MethodChanges(Collectives):
         elif context.join is not None:
             obstacle = "optimizer.join() lets its ranks take different numbers of steps"
         reason, remedy = WORDING[risk]
+        others = ". Methods such as local_sgd and diloco run on as they are named, at the same risk"
         return ValueError(
-            f"{reason}, so streaming would lose accuracy. It stops after step {self.workers.clock}"
-            f", because it cannot change to identical workers: {obstacle}. Remove that obstacle, "
-            f"or {remedy}. Methods such as local_sgd and diloco run on as they are named, at the "
-            "same risk"
+            f"{reason}, so {context.method.name} would lose accuracy. It stops after step "
+            f"{self.workers.clock}, because it cannot change to identical workers: {obstacle}. "
+            f"Remove that obstacle, or {remedy}{others if risk < Risk.FROZEN else ''}"
         )
 
     def _check_between_steps(self) -> None:
@@ -293,7 +318,8 @@ class MethodChanges(Collectives):
             self._loads.remove()
             self._loads = None
         # An engine with master weights follows loads itself.
-        if context.method.adds_differences and self._has_model and not context.engine.weights():
+        remembers_weights = context.method.adds_differences or context.method.keeps
+        if remembers_weights and self._has_model and not context.engine.weights():
             self._loads = Loads(self, context.inventory.models[0])
 
     def follow_saved_method(self, saved: dict[str, Any]) -> None:

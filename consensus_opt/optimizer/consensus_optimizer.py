@@ -33,7 +33,6 @@ from consensus_opt.optimizer.views import Models, Workers
 from consensus_opt.rounds._broadcast import Broadcast
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step
-from consensus_opt.rounds.monitoring.risks import may_fall_back
 from consensus_opt.rounds.monitoring.telemetry import Sink, as_sinks
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.transports.tensors import can_be_averaged
@@ -133,6 +132,7 @@ class ConsensusOptimizer(MethodChanges):
         warn_of_unordered_nccl(context.transport, context.shards, context.engine.parameters())
         self._has_model = model is not None
         self._follow_method()
+        self._heed_adalora()
         if context.ranks_per_node > 1 and not context.is_elastic:
             self._keeper.checks.start([])  # so the node can tell whether all its ranks have loaded
         carried = state_dicts.take_carried(optimizer)
@@ -293,8 +293,7 @@ class ConsensusOptimizer(MethodChanges):
         self._keeper.after_update(step)
         if self._keeper.context.method.auto is not None:
             self._tune()
-        elif may_fall_back(self._keeper.context.method):
-            self._heed_risks()
+        self._heed_risks()
         if self._keeper.context.timer.is_exposure_due:
             self._keeper.expose()
         return loss

@@ -37,14 +37,19 @@ def make_identical(
     with context.guard.hold():
         _drop_unmatched_state(context, parameters)
         moments = list(chain(*averaged_state(context.engine.state, parameters)))
-        for level in context.transport.levels():
-            unequal = differing(moments, [level], context.shards)
-            buckets = context.cut(unequal)
-            Pipeline(transfers(level, buckets, None), level.window).wait()
-            buckets.store()
+        average_differing(context, moments)
         _broadcast_other_state(context, parameters, averaged=moments)
         _broadcast_loss_scale(context, scalers)
         _broadcast_counters(context, counters)
+
+
+@torch.no_grad()
+def average_differing(context: Context, tensors: Sequence[Tensor]) -> None:
+    """Give all ranks the mean of those tensors in which they differ; the caller holds the guard."""
+    for level in context.transport.levels():
+        buckets = context.cut(differing(tensors, [level], context.shards))
+        Pipeline(transfers(level, buckets, None), level.window).wait()
+        buckets.store()
 
 
 def _drop_unmatched_state(context: Context, parameters: Sequence[Tensor]) -> None:

@@ -46,6 +46,7 @@ class Flight:
         gives_average: Whether each worker ends exactly at the average.
         bytes_sent: Payload of this round, once it is applied.
         request: As in the headers' ``Agreement``.
+        risk: Likewise.
     """
 
     def __init__(self, context: Context, start: State, plan: Plan, write_back: WriteBack) -> None:
@@ -55,6 +56,7 @@ class Flight:
         self.write_back = write_back
         self.bytes_sent = 0
         self.request = 0
+        self.risk = 0
         self._is_gathered = False
         self._timed = context.link_timer.latest if context.times_link else None
         x = write_back.parameters
@@ -141,6 +143,7 @@ class Flight:
         A round that went ahead was planned with this rank's own learning rate.
         """
         self.request = agreed.request
+        self.risk = agreed.risk
         if agreed.measurements is not None:
             measured = meter.read(
                 agreed, self.context.method, parts.cycle(self.context, self.start)

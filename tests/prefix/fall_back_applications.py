@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -12,9 +13,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from consensus_opt import controlled_streaming
-from consensus_opt._prefix import notices
+from consensus_opt._prefix import deepspeed_norm, notices
 from consensus_opt._prefix.job import PrefixedJob
-from consensus_opt.patching import instances
+from consensus_opt.patching import instances, patched
 from tests.prefix.applications import FOLDER, ZERO, case, connect, weights
 from tests.prefix.auto_applications import Scaled, gathered, loss_of, network, stepping
 
@@ -41,17 +42,46 @@ def assert_changes(marks: str) -> None:
     assert marks.endswith("=="), marks
 
 
+def with_frozen_layer() -> nn.Sequential:
+    model = network()
+    model[0].requires_grad_(False)
+    return model
+
+
+def assert_repairs(
+    model: nn.Module, step: Callable[[Tensor], None], rank: int, gather: Any = gathered
+) -> None:
+    """Each rank changes the frozen layer in its own way, as a merge of its adapter does."""
+    frozen = next(model.parameters())
+    mean = frozen + 0.15
+    assert fit(model, step, rank, gather, is_sorted=False).endswith("xxxx")
+    frozen.data += 0.1 * (1 + rank)
+    assert fit(model, step, rank, gather, is_sorted=False).endswith("=" * 8)
+    torch.testing.assert_close(frozen.data, mean)
+
+
+def assert_one_spike(norms: list[float], gather: Any = gathered, is_late: bool = True) -> None:
+    """Rank 1 has had it in step 5."""
+    assert gather(norms) == [norms, norms]
+    (step,) = (number for number, norm in enumerate(norms) if norm > 100)
+    assert 5 < step <= 9 if is_late else step == 5
+
+
+def spiking_loss(model: nn.Module, rank: int, number: int) -> Tensor:
+    return loss_of(model, rank, number) * (1e4 if (rank, number) == (1, 5) else 1)
+
+
 def _ddp_rank(rank: int) -> None:
     connect(rank)
     (job,) = instances(PrefixedJob)
     options = job.options
 
-    def start(name: str) -> nn.Module:
+    def start(name: str, make: Callable[[], nn.Module] = network) -> nn.Module:
         """Begin another job in this process, which has not fallen back."""
         case(name, rank)
         job.configure(options)
         notices.say.cache_clear()
-        return nn.parallel.DistributedDataParallel(network())
+        return nn.parallel.DistributedDataParallel(make())
 
     model = start("shuffled")
     marks = fit(model, stepping(torch.optim.AdamW(model.parameters())), rank, is_sorted=False)
@@ -67,6 +97,9 @@ def _ddp_rank(rank: int) -> None:
     for each, state in zip((model, optimizer), torch.load(FOLDER / f"{rank}.pt"), strict=True):
         each.load_state_dict(state)
     assert set(fit(model, stepping(optimizer), rank, is_sorted=False)) == {"="}
+
+    model = start("frozen", with_frozen_layer)
+    assert_repairs(model, stepping(torch.optim.AdamW(model.parameters())), rank)
 
     model = start("two optimizers")
     adam = torch.optim.AdamW(model.module[0].parameters())
@@ -90,6 +123,20 @@ def horovod() -> None:
 
     hvd.init()
     rank = hvd.rank()
+    case("norms", rank)
+    model = network()
+    optimizer = hvd.DistributedOptimizer(torch.optim.AdamW(model.parameters()))
+    norms = []
+    for number in range(STEPS):
+        optimizer.zero_grad()
+        spiking_loss(model, rank, number).backward()
+        optimizer.synchronize()
+        norms.append(nn.utils.clip_grad_norm_(model.parameters(), 1.0).item())
+        with optimizer.skip_synchronize():
+            if norms[-1] < 100:
+                optimizer.step()
+    assert_one_spike(norms, hvd.allgather_object)
+
     case("sorted", rank)
     model = network()
     inner = torch.optim.AdamW(model.parameters())
@@ -114,7 +161,7 @@ def deepspeed() -> None:
 
     def start(name: str, **zero: Any) -> tuple[Any, Callable[[Tensor], None]]:
         case(name, rank)
-        model = network()
+        model = with_frozen_layer() if name == "frozen" else network()
         config = ZERO | {"zero_optimization": {"stage": 2, **zero}}
         config["zero_force_ds_cpu_optimizer"] = False
         inner = torch.optim.AdamW(model.parameters())
@@ -128,6 +175,25 @@ def deepspeed() -> None:
 
     deepspeed.init_distributed("gloo")
     rank = dist.get_rank()
+    for stage, is_far in (1, False), (3, True):
+        engine, step = start("a rollback", stage=stage)
+        norms = []
+        for number in range(STEPS):
+            with patched(deepspeed_norm, _NEAR_SECONDS=0.0 if is_far else math.inf):
+                step(spiking_loss(engine, rank, number))
+            norms.append(float(engine.get_global_grad_norm()))
+            if number == 2:
+                engine.save_checkpoint(FOLDER / f"stage {stage}")
+            if norms[-1] > 100:
+                engine.load_checkpoint(FOLDER / f"stage {stage}")
+        assert_one_spike(norms, is_late=is_far)
+
+    (job,) = instances(PrefixedJob)
+    options = job.options
+    assert_repairs(*start("frozen"), rank)
+    job.configure(options)
+    notices.say.cache_clear()
+
     engine, step = start("offload", offload_optimizer={"device": "cpu"})
     with pytest.raises(ValueError, match=r"data differ.*cannot change.*offload_optimizer"):
         fit(engine, step, rank)

@@ -20,6 +20,7 @@ def test_ddp(tmp_path: Path) -> None:
     said = lines_of(output_of(*STREAMING, *PYTHON, "ddp", tmp_path))
     assert "falls back" not in said["shuffled"]
     assert said["sorted"].count(DIFFER) == 1
+    assert said["frozen"].count("as ReLoRA does") == 1
     assert said["two optimizers"].count("by a trust ratio, as LARS does") == 1
 
 
@@ -35,4 +36,5 @@ def test_deepspeed(tmp_path: Path) -> None:
     launcher = BIN / "torchrun", "--standalone", "--nproc-per-node", 2, "-m", MODULE
     said = lines_of(output_of(*STREAMING, *launcher, "deepspeed", tmp_path))
     assert "falls back" not in said["offload"]
+    assert said["frozen"].count("as ReLoRA does") == 1
     assert said["sorted"].count(DIFFER) == 1

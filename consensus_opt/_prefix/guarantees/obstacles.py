@@ -14,11 +14,10 @@ from torch.utils._pytree import tree_leaves
 
 from consensus_opt._prefix.guarantees.collectives import ScriptCollectives
 from consensus_opt.optimizer import ConsensusOptimizer
-from consensus_opt.quantized._identical import make_identical
+from consensus_opt.quantized._identical import average_differing, make_identical
 from consensus_opt.rounds._agreement.alignment import differing
 from consensus_opt.rounds._agreement.handshake import Call
 from consensus_opt.rounds.engine import Engine
-from consensus_opt.transports.pipeline import Pipeline, transfers
 from consensus_opt.transports.tensors import local, norms
 
 COMMUNICATES = "the optimizer's update communicates with other workers"
@@ -194,10 +193,7 @@ class MasterCopies:
             if not copies:
                 continue
             context = optimizer.workers.context_for(other)
-            buckets = context.cut(copies)
             with context.guard.hold():
-                transport = context.transport
-                Pipeline(transfers(transport, buckets, None), transport.window).wait()
-            buckets.store()
+                average_differing(context, copies)
             make_identical(context, copies, scalers=[], counters=[])
         ConsensusOptimizer.synchronize(optimizer)  # Horovod's subclass uses that name for gradients

@@ -33,6 +33,8 @@ from consensus_opt.rounds._agreement.handshake import (
 )
 from consensus_opt.rounds._link_timer import TimedRound
 from consensus_opt.rounds.context import Context, Participants
+from consensus_opt.rounds.monitoring.frozen import have_parted
+from consensus_opt.rounds.monitoring.risks import WORDING, Risk
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming import parts
 from consensus_opt.rounds.streaming.meter import WIDTH, Meter
@@ -112,6 +114,10 @@ class Check:
             self._timed = context.link_timer.latest
         diagnostics = context.diagnostics
         is_step = call is Call.STEP
+        self._frozen: Callable[[], float] = float
+        if is_step and context.has_rounds and not context.transport.batch:
+            frozen = diagnostics.frozen
+            self._frozen = frozen.start_sketch(context.inventory, parameters.named, state.clock)
         is_watched = diagnostics.watched is not None and (is_step or state.clock == 0)
         self._compares_gradients = is_step and not is_watched
         self.own = Header(
@@ -145,7 +151,7 @@ class Check:
         self._measurement = meter.start(state.update, probe, is_written, is_adaptive, gradient)
 
     def _own_row(self) -> Tensor:
-        self.own = self.own._replace(not_finite=self.not_finite())
+        self.own = self.own._replace(not_finite=self.not_finite(), frozen=self._frozen())
         if self._compares_gradients:
             self.own = self.own._replace(sample=self._context.diagnostics.gradients.result())
         if self._timed_before is not None:
@@ -240,6 +246,8 @@ class Check:
             rows = self._measured.view(torch.float32).reshape(shape).permute(2, 0, 1, 3)
             risk = int(max(header.risk for header in self.headers))
             agreed = agreed._replace(measurements=rows.double().numpy(), risk=risk)
+        if any(map(have_parted, by_rank)):
+            agreed = agreed._replace(risk=Risk.FROZEN)
         agreed = agreed._replace(request=int(max(header.request for header in self.headers)))
         if self._timed is not None:
             agreed = agreed._replace(link=self._link_sample())
@@ -277,6 +285,9 @@ class Check:
                     f"rank {peer} is at step {int(header.clock)} and rank {transport.rank} at step "
                     f"{own.clock}; load the same step on all ranks, and call step() equally often"
                 )
+        if have_parted([own, *headers.values()]):
+            reason, remedy = WORDING[Risk.FROZEN]
+            transport.give_up(f"{reason}, and gossip cannot change to identical workers; {remedy}")
         finite.check(self._context, {transport.rank: own} | headers, self._x, all_know=False)
         self._monitor(headers)
         return agreement([own])

@@ -73,6 +73,7 @@ class Header(NamedTuple):
         is_resent: Whether this is a loaded streamed round, which is sent again before an update.
         is_launch: Whether this is a background round, which is launched after an update.
         risk: The worst ``Risk`` that the rank has found.
+        frozen: A sketch of frozen weights that have changed, or 0.
         request: The number of the survey for which this rank's ``auto()`` asks, or 0.
         header_seconds: This and the next fields are the ``RoundTimes`` of the round before.
     """
@@ -94,6 +95,7 @@ class Header(NamedTuple):
     is_resent: bool = False
     is_launch: bool = False
     risk: int = 0
+    frozen: float = 0.0
     request: int = 0
     header_seconds: float = 0.0
     payload_seconds: float = 0.0

@@ -17,6 +17,7 @@ from consensus_opt.rounds._agreement.handshake import Header, fingerprint
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.monitoring._data_skew import GradientSketch
 from consensus_opt.rounds.monitoring._rescaled import Rescaled
+from consensus_opt.rounds.monitoring.frozen import FrozenWeights
 from consensus_opt.rounds.monitoring.gradient_sample import GradientSample
 from consensus_opt.rounds.monitoring.risks import Risk
 from consensus_opt.rounds.step_timer import StepTimer
@@ -49,6 +50,7 @@ class Diagnostics:
         gradients: Samples the gradients, which workers compare once their parameters differ.
         gradient_sketch: What the next header tells of the gradients, to find data that differ.
         risks: The reasons against streaming that this rank has found; its headers name the worst.
+        frozen: Sketches the frozen weights for the headers.
         are_averaged: Whether the last comparison found that the workers' gradients are the same;
             None before the first one.
         notes: What :meth:`note` has got for the next header: warnings and a checksum.
@@ -64,6 +66,7 @@ class Diagnostics:
         self.gradients = GradientSample()
         self.gradient_sketch = GradientSketch()
         self.risks = {Risk.NONE}
+        self.frozen = FrozenWeights()
         self.are_averaged: bool | None = None
         self.notes: tuple[dict[str, str], int] = {}, 0
         self.request = 0

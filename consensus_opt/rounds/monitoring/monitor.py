@@ -50,7 +50,7 @@ class Monitor:
         began: The host's time before the first forward pass.
         data_skew: What the latest streamed rounds show of the workers' data.
         risk: The worst reason to fall back on identical workers that a round has told all ranks.
-        checks_unaveraged: Whether it warns of tensors that change and are in no round.
+        checks_unaveraged: Whether it looks for tensors that change and are in no round.
     """
 
     def __init__(self) -> None:
@@ -148,6 +148,8 @@ class Monitor:
         record = _record(flight, state, self.waited + flight.waited, limit)
         self.reading = flight.plan.measured.reading if flight.plan.measured else None
         self.granted = flight.request
+        if flight.risk == Risk.FROZEN or may_fall_back(context.method):
+            self.risk = max(self.risk, Risk(flight.risk))
         if flight.plan.measured is not None:
             self._look_for_risks(context, state, flight.plan.measured)
         if self._first is not None and self._first.step == record.step:
@@ -161,7 +163,7 @@ class Monitor:
             context.diagnostics.warn_once("limited", _above_target(context, record))
         for sink in self.sinks:
             tell(sink, record)
-        is_due = state.rounds <= 2 or state.rounds % 32 == 0  # the check walks the whole model
+        is_due = state.rounds <= 4 or state.rounds % 32 == 0  # the check walks the whole model
         if is_due and self.checks_unaveraged:
             self._norms = unaveraged.check(context, self._norms)
         if self.log.has_formed_mean:
@@ -174,7 +176,6 @@ class Monitor:
         self.data_skew.add(measured.gradients, measured.reading.distance)
         if not may_fall_back(context.method):
             return
-        self.risk = max(self.risk, measured.risk)
         if self.data_skew.is_certain:
             context.diagnostics.risks.add(Risk.DATA)
         if state.steering.limited >= _PATIENCE and _has_default_limit(context):

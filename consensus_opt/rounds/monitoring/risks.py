@@ -1,4 +1,4 @@
-"""The reasons for which a streaming method falls back on identical workers.
+"""The reasons for which local steps fall back on identical workers.
 
 With each of them, streaming has ended above DDP's loss (docs/results.md). A rank that finds one
 names it in its next header, so all ranks learn of it in the same round.
@@ -15,7 +15,7 @@ MANY_WORKERS = 48
 
 
 class Risk(IntEnum):
-    """From the least to the worst."""
+    """From the least to the worst. From ``FROZEN`` on they end every method with local steps."""
 
     NONE = 0
     WORKERS = 1
@@ -23,6 +23,8 @@ class Risk(IntEnum):
     DISTANCE = 3
     TRUST_RATIO = 4
     DATA = 5
+    FROZEN = 6
+    ADALORA = 7
 
 
 WORDING = {
@@ -46,12 +48,20 @@ WORDING = {
         "the workers' data differ",
         "shuffle the samples among all nodes, as DistributedSampler(shuffle=True) does",
     ),
+    Risk.FROZEN: (
+        "the workers have changed frozen weights in different ways, as ReLoRA does",
+        "call optimizer.synchronize() on all ranks before each such change",
+    ),
+    Risk.ADALORA: (
+        "AdaLoRA would keep other components on each worker",
+        "train with plain LoRA",
+    ),
 }
-"""Why streaming would lose accuracy, and what removes that reason."""
+"""Why local steps would lose accuracy, and what removes that reason."""
 
 
 def may_fall_back(method: Method) -> bool:
-    """Tell whether these risks end a method.
+    """Tell whether the risks before ``FROZEN`` end a method.
 
     ``auto()`` weighs them itself, and the methods of papers, such as DPPF, run as they are named.
     """

@@ -46,7 +46,7 @@ def check(context: Context, before: Named) -> Named:
     """Look for unaveraged tensors that have changed; return the ``norms`` for the next check.
 
     Raises:
-        RuntimeError: If an optimizer without a wrapper holds them.
+        RuntimeError: If an optimizer without a wrapper holds them, or the script trains them.
     """
     now = norms(context)
     if not now:
@@ -61,7 +61,10 @@ def check(context: Context, before: Named) -> Named:
         values = [f"{now[n].item():.5g} {checksum(local(buffers[n]) == 0)}" for n in learning]
         context.diagnostics.note("learning buffers", learning_buffers(learning), values)
     examined = context.diagnostics.examined
-    if context.transport.size > 1 and (new := set(changed) - buffers.keys() - examined):
+    parameters = set(changed) - buffers.keys() if context.transport.size > 1 else set()
+    if again := sorted(parameters & examined):
+        _check_updates_by_hand(context, again)
+    if new := parameters - examined:
         examined |= new
         _check_parameters(context, sorted(new))
     return now
@@ -80,11 +83,16 @@ def _check_parameters(context: Context, names: Sequence[str]) -> None:
             f"would drift apart in them: {', '.join(trained[:5])}. Wrap each optimizer in a "
             "ConsensusOptimizer; for a rank's own experts write parameter.allreduce = False"
         )
-    if written := [name for name in names if parameters[name].grad is not None]:
-        context.diagnostics.warn_once(
-            "unaveraged",
-            f"parameters that no optimizer holds have changed: {', '.join(written[:5])}. No round "
-            "averages them; if you train them by hand, give them to the wrapped optimizer",
+
+
+def _check_updates_by_hand(context: Context, names: Sequence[str]) -> None:
+    """Raise if parameters that keep changing get gradients, which a moving average does not."""
+    parameters = context.inventory.untrained()
+    if trained := [name for name in names if parameters[name].grad is not None]:
+        raise RuntimeError(
+            f"parameters that no optimizer holds get gradients and keep changing, so that workers "
+            f"would drift apart in them: {', '.join(trained[:5])}. Give them to the wrapped "
+            "optimizer, if need be with lr=0; if you do not train them, write requires_grad_(False)"
         )
 
 

@@ -20,7 +20,6 @@ from consensus_opt.methods.motion import rounded
 from consensus_opt.methods.steering_state import Reading
 from consensus_opt.rounds._agreement.handshake import Agreement
 from consensus_opt.rounds.monitoring import _data_skew
-from consensus_opt.rounds.monitoring.risks import Risk
 from consensus_opt.topology.mixing_matrix import Matrix
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.compressors import model_compressor
@@ -78,7 +77,6 @@ class Measured(NamedTuple):
 
     It ``is_written`` if the script has written parameters on any rank, and ``is_split`` if ranks
     disagree about it. ``gradients`` has the sketches of the workers' gradients, or zeros.
-    ``risk`` is the worst that any rank has found.
     """
 
     reading: Reading
@@ -86,7 +84,6 @@ class Measured(NamedTuple):
     is_written: bool
     is_split: bool
     gradients: Matrix
-    risk: Risk
 
 
 class Meter:
@@ -227,8 +224,7 @@ def read(agreed: Agreement, method: Method, phase: int) -> Measured:
     is_common = agreed.clocks_match and agreed.extras_match  # else there is a new reference already
     gradients = rows[..., _GRADIENT_START:_SKETCHES].sum(1)
     is_written = bool(every.is_written.any())
-    risk = Risk(agreed.risk)
-    return Measured(reading, updates, is_written, is_split and is_common, gradients, risk)
+    return Measured(reading, updates, is_written, is_split and is_common, gradients)
 
 
 def _norm(rows: Matrix) -> float:

@@ -1,27 +1,38 @@
-"""What workers derive from their own weights or gradients: the advice of the guides works."""
+"""What workers derive from their own weights or gradients must not part them."""
 
 from __future__ import annotations
 
 import copy
-import re
+import io
 import warnings
-from pathlib import Path
-from typing import Any
+from contextlib import redirect_stderr
+from itertools import product
+from typing import Any, NamedTuple
 
 import pytest
 import torch
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import prune
 
-from consensus_opt import ConsensusOptimizer, controlled_streaming, local_sgd
+from consensus_opt import (
+    ConsensusOptimizer,
+    auto,
+    controlled_streaming,
+    diloco,
+    gossip_sgd,
+    local_sgd,
+)
+from consensus_opt.errors import PeerError, RankMismatchError
 from tests.support.harness import run_ranks
 from tests.support.problems import loss_of, mlp
 from tests.support.problems import train as train_steps
 from tests.support.shared_jobs import needs, selected
 
 STEPS, CHANGE = 35, 20
-GUIDE = Path(__file__).parents[3] / "docs" / "guides" / "huggingface.md"
-CHANGES = ("AdaLoRA", "ReLoRA", "pruning")
+METHODS = {"streaming": controlled_streaming(), "diloco": diloco(4), "auto": auto(link=40)}
+REASONS = {"AdaLoRA": "because AdaLoRA would", "ReLoRA": "as ReLoRA does"}
+PARTING = [*product(REASONS, ("streaming", "diloco")), ("AdaLoRA", "auto")]
 HEALTHY = ("merged to evaluate", "merged to evaluate in bf16", "teacher", "frozen later")
 
 
@@ -61,73 +72,110 @@ def after_step(kind: str, model: Any, teacher: nn.Module, step: int) -> None:
         model.unmerge_adapter()
 
 
-def train(rank: int, kind: str, follows_advice: bool) -> tuple[list[str], Any]:
-    """Return the warnings, and what no round averages."""
+class Run(NamedTuple):
+    """The warnings, the log, whether the workers still take local steps, and the final model."""
+
+    warnings: list[str]
+    log: str
+    has_rounds: bool
+    frozen: Any
+    trained: Any
+
+
+def train(rank: int, kind: str, method: str, synchronizes: bool = False) -> Run:
     model = adapted(kind)
     teacher = copy.deepcopy(model).requires_grad_(False) if kind == "teacher" else nn.Identity()
-    both = nn.ModuleList([model, teacher])
-    # With ReLoRA the frozen weights are in the optimizer, and else outside of it.
-    inner = torch.optim.AdamW(
-        [p for p in model.parameters() if p.requires_grad or kind == "ReLoRA"], 0.03
-    )
-    optimizer = ConsensusOptimizer(inner, controlled_streaming(), model=both)
-    if follows_advice and kind == "AdaLoRA":
-        (lines,) = re.findall(r"\+from torch.nn.utils .*?(?=```)", GUIDE.read_text(), re.S)
-        exec(re.sub(r"(?m)^\+", "", lines), {"model": model, "optimizer": optimizer})
-    with warnings.catch_warnings(record=True) as caught:
+    called = DistributedDataParallel(model) if method == "auto" else model
+    both = nn.ModuleList([called, teacher])
+    # Under DiLoCo the frozen weights are in the optimizer, and else outside of it.
+    held = [p for p in model.parameters() if p.requires_grad or method == "diloco"]
+    with warnings.catch_warnings(record=True) as caught, redirect_stderr(io.StringIO()) as log:
         warnings.simplefilter("always")
+        optimizer = ConsensusOptimizer(torch.optim.AdamW(held, 0.03), METHODS[method], model=both)
         for step in range(STEPS):
             optimizer.zero_grad()
             with torch.autocast("cpu", enabled="bf16" in kind):
-                loss_of(model, rank, step).backward()
+                loss_of(called, rank, step).backward()
             optimizer.step()
-            if follows_advice and kind != "AdaLoRA" and step == CHANGE:
+            if synchronizes and step == CHANGE:
                 optimizer.synchronize()
             after_step(kind, model, teacher, step)
     frozen = [t.tolist() for t in (*model.parameters(), *model.buffers()) if not t.requires_grad]
-    kept = model.peft_config["default"].rank_pattern if kind == "AdaLoRA" else frozen
-    return [str(each.message) for each in caught], kept
+    return Run(
+        [str(each.message) for each in caught],
+        log.getvalue(),
+        optimizer.workers.has_rounds,
+        model.peft_config["default"].rank_pattern if kind == "AdaLoRA" else frozen,
+        [p.tolist() for p in model.parameters() if p.requires_grad],
+    )
 
 
-def all_runs(rank: int, cases: list[Any]) -> dict[tuple[str, bool], tuple[list[str], Any]]:
+def all_runs(rank: int, cases: list[Any]) -> dict[Any, Run]:
     return {case: train(rank, *case) for case in cases}
 
 
 @pytest.fixture(scope="module")
 def ranks(request: pytest.FixtureRequest) -> list[Any]:
-    cases = [(kind, False) for kind in (*CHANGES, *HEALTHY)] + [(kind, True) for kind in CHANGES]
-    cases = selected(request, cases)
-    return run_ranks(2, all_runs, cases, timeout=300)
+    cases: list[Any] = [*PARTING, *((kind, "streaming") for kind in ("pruning", *HEALTHY))]
+    cases += [(kind, "streaming", True) for kind in ("ReLoRA", "pruning")]
+    return run_ranks(2, all_runs, selected(request, cases), timeout=300)
 
 
-@pytest.mark.parametrize("kind", CHANGES)
-@needs(lambda kind: (kind, False))
-def test_without_the_advice_workers_change_the_model_differently(ranks: Any, kind: str) -> None:
-    own, theirs = (runs[kind, False][1] for runs in ranks)
-    assert own != theirs
+@pytest.mark.parametrize(("kind", "method"), PARTING)
+@needs(lambda kind, method: (kind, method))
+def test_adapters_that_would_part_end_in_one_model(ranks: Any, kind: str, method: str) -> None:
+    own, theirs = (runs[kind, method] for runs in ranks)
+    assert not own.has_rounds
+    assert (own.frozen, own.trained) == (theirs.frozen, theirs.trained)
+    assert own.log.count(REASONS[kind]) == 1
+    assert own.warnings == theirs.warnings == []
 
 
-@needs(("pruning", False))
+@needs(("pruning", "streaming"))
 def test_workers_whose_pruning_masks_differ_are_told_once(ranks: Any) -> None:
-    (text,), (other,) = (runs["pruning", False][0] for runs in ranks)
+    (text,), (other,) = (runs["pruning", "streaming"].warnings for runs in ranks)
     assert text == other
     assert text.startswith("1 buffers of the model change in training: 0.0.weight_mask.")
 
 
-@pytest.mark.parametrize("kind", CHANGES)
-@needs(lambda kind: (kind, True))
-def test_with_the_advice_all_workers_make_the_same_change_as_under_ddp(
-    ranks: Any, kind: str
-) -> None:
-    (texts, own), (others, theirs) = (runs[kind, True] for runs in ranks)
-    assert own == theirs
-    assert texts == others == []
+@pytest.mark.parametrize("kind", ["ReLoRA", "pruning"])
+@needs(lambda kind: (kind, "streaming", True))
+def test_workers_that_synchronize_first_keep_their_local_steps(ranks: Any, kind: str) -> None:
+    own, theirs = (runs[kind, "streaming", True] for runs in ranks)
+    assert own.has_rounds
+    assert own.frozen == theirs.frozen
+    assert own.warnings == theirs.warnings == []
 
 
 @pytest.mark.parametrize("kind", HEALTHY)
-@needs(lambda kind: (kind, False))
-def test_a_healthy_run_is_not_warned(ranks: Any, kind: str) -> None:
-    assert [runs[kind, False][0] for runs in ranks] == [[], []]
+@needs(lambda kind: (kind, "streaming"))
+def test_a_healthy_run_keeps_its_local_steps_without_a_warning(ranks: Any, kind: str) -> None:
+    for runs in ranks:
+        assert runs[kind, "streaming"].has_rounds
+        assert runs[kind, "streaming"].warnings == []
+
+
+def where_the_method_cannot_change(rank: int) -> None:
+    model = adapted("ReLoRA")
+    optimizer = ConsensusOptimizer(torch.optim.AdamW(model.parameters()), local_sgd(2), model=model)
+
+    def merge_and_go_on() -> None:
+        train_steps(model, optimizer, range(3), rank)
+        after_step("ReLoRA", model, model, CHANGE)
+        train_steps(model, optimizer, range(3, 9), rank)
+
+    with pytest.raises(ValueError, match=r"as ReLoRA does.*join.*synchronize"), optimizer.join():
+        merge_and_go_on()
+
+    model = adapted("ReLoRA")
+    inner = torch.optim.AdamW(model.parameters())
+    optimizer = ConsensusOptimizer(inner, gossip_sgd("ring", period=2), model=model)
+    with pytest.raises((RankMismatchError, PeerError), match="as ReLoRA does, and gossip cannot"):
+        merge_and_go_on()
+
+
+def test_a_job_that_cannot_fall_back_is_refused() -> None:
+    run_ranks(2, where_the_method_cannot_change)
 
 
 def merge_across_the_mean_model(rank: int) -> None:

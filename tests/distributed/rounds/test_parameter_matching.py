@@ -127,9 +127,21 @@ def a_backbone_outside_of_the_optimizer_may_be_loaded(rank: int) -> None:
     optimizer = wrap(model[2].parameters(), local_sgd(1), model=model)
     step_all(model, [optimizer], rank, steps=1)
     model[0].load_state_dict(mlp(seed=5)[0].state_dict())
-    with pytest.warns(UserWarning, match="no optimizer holds have changed: 0.bias, 0.weight"):
-        step_all(model, [optimizer], rank)
+    step_all(model, [optimizer], rank)
     assert optimizer.rounds == 4
+
+
+@CHECKS.add
+def parameters_that_are_updated_by_hand_are_refused(rank: int) -> None:
+    model = mlp()
+    optimizer = wrap(model[2].parameters(), local_sgd(1), model=model)
+
+    def update(*_: object) -> None:
+        model[0].bias.data.sub_(model[0].bias.grad)
+
+    optimizer.register_step_pre_hook(update)
+    with pytest.raises(RuntimeError, match=r"keep changing.*: 0.bias\. Give them to the wrapped"):
+        step_all(model, [optimizer], rank)
 
 
 @CHECKS.add

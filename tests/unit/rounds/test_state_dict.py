@@ -150,10 +150,11 @@ def test_dppf_keeps_its_strengths_on_another_number_of_workers() -> None:
 
 
 @pytest.mark.parametrize("method", [diloco(2), easgd(2), local_sgd(2, delay=2, compress="int8")])
-def test_weights_that_were_loaded_alone_stay_after_a_reset_of_the_memory(method: Method) -> None:
+def test_weights_that_were_loaded_alone_stay(method: Method) -> None:
     run, loaded = Run(method).train(6), Run(method).model.state_dict()
     run.model.load_state_dict(loaded)
-    run.optimizer.reset_memory()
+    if not method.keeps:  # an outer optimizer and a centre are reset without that call
+        run.optimizer.reset_memory()
     run.optimizer.zero_grad()
     for _ in range(6):
         run.optimizer.step()
