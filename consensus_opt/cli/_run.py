@@ -43,9 +43,9 @@ except ValueError as error:
     "--total-steps",
     type=click.IntRange(1),
     metavar="N",
-    help="Optimizer steps of the whole training, also those before a resume. The last one averages "
-    'the workers. "total_steps" in DeepSpeed\'s JSON does not replace this option.  [default: what '
-    "Trainer, Lightning or DeepSpeed's scheduler says]",
+    help="Optimizer steps of the whole training, also those before a resume; DPPF and gossip need "
+    'them. The last one averages the workers, which "total_steps" in DeepSpeed\'s JSON does not.  '
+    "[default: what Trainer, Lightning or DeepSpeed's scheduler says]",
 )
 @click.option(
     "--records",

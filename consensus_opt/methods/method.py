@@ -156,7 +156,7 @@ class Method:
 
     @property
     def is_for_far_links(self) -> bool:
-        """Whether ``exact_mean=False`` may send fewer than 4 bits, and covers the prefix's end."""
+        """Whether ``exact_mean=False`` may send fewer than 4 bits."""
         return self.follows_link or self.compress == LOW_RANK
 
     @property

@@ -77,8 +77,9 @@ def own_loop(engine: str, script: Script, rank: int) -> None:
         if step == ALL_READ or (
             step == FEW_READ and rank < max(1, is_sharded * script.replica_size)
         ):
+            model.eval()
             with torch.no_grad():
-                model.eval()(VALIDATION[0])
+                model(VALIDATION[0])
             model.train()
         if step == FEW_READ:
             library.barrier()
