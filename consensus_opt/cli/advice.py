@@ -138,8 +138,6 @@ def _refusal(cluster: Cluster, optimizer: str) -> str:
     """Return why this job cannot have quantized gradients; empty if it can."""
     if cluster.is_elastic:
         return "it needs the same ranks in every step"
-    if cluster.offloads:
-        return "it refuses an offloaded optimizer"
     if optimizer == "muon" and cluster.is_sharded and cluster.engine == "deepspeed":
         return "it refuses Muon under ZeRO"
     return ""
@@ -167,9 +165,9 @@ def _identical(cluster: Cluster) -> str:
     )
     if cluster.engine == "deepspeed":
         text += " MoE layers and sparse gradients are refused."
-    can_offload = cluster.is_sharded or cluster.engine == "deepspeed"
-    offload = ", and if its optimizer is offloaded, with --offload" if can_offload else ""
-    return f"{text} If your job is elastic, ask again with --elastic{offload}."
+    if cluster.is_sharded or cluster.engine == "deepspeed":
+        text += " An offloaded optimizer needs controlled_streaming() instead."
+    return f"{text} If your job is elastic, ask again with --elastic."
 
 
 def _loss(best: Rung, optimizer: str | None, kind: str, can_quantize: bool) -> str:

@@ -26,7 +26,6 @@ class Cluster:
         is_sharded: Whether the ranks of a node shard the model, as with FSDP or ZeRO.
         through_horovod: Whether Horovod's own transport carries the rounds, in place of gloo.
         is_elastic: Whether nodes may join and leave during the training.
-        offloads: Whether FSDP or DeepSpeed keeps the optimizer in host memory.
         on_cpus: Whether the ranks train on CPUs.
     """
 
@@ -38,7 +37,6 @@ class Cluster:
     is_sharded: bool = False
     through_horovod: bool = False
     is_elastic: bool = False
-    offloads: bool = False
     on_cpus: bool = False
 
     @property

@@ -29,7 +29,6 @@ _OPTIMIZER = click.option(
 )
 _SHARDED = click.option("--sharded", is_flag=True, help="A node shards the model: FSDP, or ZeRO.")
 _ELASTIC = click.option("--elastic", is_flag=True, help="Nodes may join and leave the job.")
-_OFFLOAD = click.option("--offload", is_flag=True, help="FSDP or DeepSpeed offloads the optimizer.")
 _CPU = click.option("--cpu", is_flag=True, help="The training runs on CPUs, and not on GPUs.")
 
 
@@ -38,7 +37,6 @@ class _Job(NamedTuple):
 
     sharded: bool
     elastic: bool
-    offload: bool
     cpu: bool
 
     def check(self, engine: str) -> None:
@@ -47,20 +45,9 @@ class _Job(NamedTuple):
                 f"--sharded is for FSDP and ZeRO, and the engine is {engine}; write --engine torch "
                 "or --engine deepspeed, or leave --sharded out."
             )
-        if self.offload and not (self.sharded or engine == "deepspeed"):
-            raise click.UsageError(
-                f"--offload is for FSDP and DeepSpeed, and the engine is {engine} without "
-                "--sharded; add --sharded or --engine deepspeed, or leave --offload out."
-            )
 
     def on(self, cluster: Cluster) -> Cluster:
-        return replace(
-            cluster,
-            is_sharded=self.sharded,
-            is_elastic=self.elastic,
-            offloads=self.offload,
-            on_cpus=self.cpu,
-        )
+        return replace(cluster, is_sharded=self.sharded, is_elastic=self.elastic, on_cpus=self.cpu)
 
 
 @click.command("plan", short_help="Recommend a method for a link that you describe.")
@@ -69,10 +56,8 @@ class _Job(NamedTuple):
     "--gpus", type=click.IntRange(1, 1024), default=1, show_default=True, help="GPUs per node."
 )
 @click.option("--engine", type=_ENGINES, default="torch", show_default=True, help="Your engine.")
-@click.option("--through-horovod", is_flag=True, help='For rounds with transport="horovod".')
 @_SHARDED
 @_ELASTIC
-@_OFFLOAD
 @_CPU
 @_OPTIMIZER
 @click.option("--params", required=True, help="Trainable parameters: 124M")
@@ -83,10 +68,8 @@ def show_plan(
     nodes: int,
     gpus: int,
     engine: str,
-    through_horovod: bool,
     sharded: bool,
     elastic: bool,
-    offload: bool,
     cpu: bool,
     optimizer: str | None,
     **texts: str,
@@ -102,11 +85,9 @@ def show_plan(
     link = units.bandwidth(texts["bandwidth"]), units.duration(texts["latency"])
     params = units.count(texts["params"])
     step = units.duration(texts["step_time"])
-    job = _Job(sharded, elastic, offload, cpu)
-    if through_horovod and engine != "horovod":
-        raise click.UsageError("--through-horovod needs --engine horovod; add that.")
+    job = _Job(sharded, elastic, cpu)
     job.check(engine)
-    cluster = Cluster(nodes, gpus, *link, engine, through_horovod=through_horovod)
+    cluster = Cluster(nodes, gpus, *link, engine)
     click.echo(advice.advise(job.on(cluster), params, step, optimizer))
 
 
@@ -116,7 +97,6 @@ def show_plan(
 @click.option("--engine", type=_ENGINES, help="What your script uses.  [default: by the launcher]")
 @_SHARDED
 @_ELASTIC
-@_OFFLOAD
 @_CPU
 @_OPTIMIZER
 @click.option("--timeout", default="30s", show_default=True, help="Time to wait for other ranks.")
@@ -171,8 +151,7 @@ def _plan(
         return advice.advise(cluster, *model, optimizer)
     lines = [
         f"consensus-opt plan --nodes {cluster.nodes} --gpus {cluster.gpus} --engine {engine}"
-        + "".join(f" --{flag}" for flag, is_set in job._asdict().items() if is_set)
-        + " --through-horovod" * cluster.through_horovod,
+        + "".join(f" --{flag}" for flag, is_set in job._asdict().items() if is_set),
         f"--bandwidth {8e-6 * link.bandwidth:.1f}Mbit --latency {1e6 * link.latency:.1f}us",
         "--params 124M --step-time 500ms" + f" --optimizer {optimizer}" * bool(optimizer),
     ]

@@ -108,8 +108,6 @@ def test_lars_never_streams() -> None:
     [
         ("", "--elastic", "same ranks"),
         ("--engine horovod", "--elastic", "same ranks"),
-        ("--sharded", "--offload", "offloaded optimizer"),
-        ("--engine deepspeed", "--offload", "offloaded optimizer"),
         ("--engine deepspeed --optimizer muon", "--sharded", "Muon under ZeRO"),
     ],
 )
@@ -152,7 +150,6 @@ def test_the_lines_give_the_method(engine: str, link: int, method: Callable[[], 
         ("--bandwidth 50Gbit", 0, "fsdp.consensus(model, optimizer, quantized_gradients(), mesh)"),
         ("--bandwidth 200Gbit", 0, "Stay with HSDP, and send gradients in fp16"),
         ("--bandwidth 2Gbit --engine mpi", 2, "--sharded is for FSDP and ZeRO"),
-        ("--bandwidth 2Gbit --through-horovod", 2, "needs --engine horovod"),
     ],
 )
 def test_a_sharded_model_gets_its_own_baseline_and_code(
@@ -165,11 +162,11 @@ def test_a_sharded_model_gets_its_own_baseline_and_code(
     assert "DDP" not in shown
 
 
-@pytest.mark.parametrize("command", ["check", "plan --nodes 2 --bandwidth 1Gbit"])
-def test_only_fsdp_and_deepspeed_offload(command: str, capsys: pytest.CaptureFixture[str]) -> None:
-    line = f"{command} --params 1B --step-time 1s --engine torch --offload"
-    assert main(line.split()) == 2
-    assert "add --sharded or --engine deepspeed" in capsys.readouterr().err
+@pytest.mark.parametrize("engine", ["torch", "deepspeed"])
+def test_advice_to_quantize_names_the_method_for_an_offloaded_optimizer(engine: str) -> None:
+    shown = said(cluster(4, engine=engine))
+    assert "Use quantized_gradients():" in shown
+    assert ("offloaded optimizer needs controlled_streaming()" in shown) == (engine == "deepspeed")
 
 
 @pytest.mark.parametrize(
@@ -206,10 +203,6 @@ def test_an_all_reduce_takes_the_time_of_the_ring_algorithm() -> None:
         ("--bandwidth 10Gbit", "Use quantized_gradients()"),
         ("--bandwidth 25Gbit", "Stay with DDP, and send gradients in fp16"),
         ("--bandwidth 100Gbit", "Stay with DDP: nothing"),
-        (
-            "--bandwidth 10Gbit --latency 2ms --engine horovod --through-horovod",
-            "Stay with Horovod's all-reduce",
-        ),
     ],
 )
 def test_resnet_50_stays_with_its_all_reduce_where_rounds_cost_more(
