@@ -53,7 +53,7 @@ bench: $(STAMPS)/report $(STAMPS)/kernels ## time the codecs against a pass thro
 
 gpu: ## run consensus-opt verify and further checks on GPUs, then time a step under each launcher (at most 20 minutes); does nothing without one
 	@if ! test -e /dev/nvidiactl; then echo "There is no GPU here: nothing was checked."; \
-	elif python3 -c 'import click, networkx, numpy, pydantic, quantiphy, sklearn, torch; assert torch.__version__ >= (2, 6) and torch.cuda.is_available()' 2>/dev/null; then \
+	elif python3 -c 'import click, networkx, numpy, pydantic, quantiphy, sklearn, torch, wrapt; assert torch.__version__ >= (2, 6) and torch.cuda.is_available()' 2>/dev/null; then \
 		python3 -m benchmarks.gpu --json benchmarks/results/gpu.json $(ARGS); \
 	else $(MAKE) --no-print-directory $(STAMPS)/report && $(IN_ENV) \
 		python -m benchmarks.gpu --json benchmarks/results/gpu.json $(ARGS); fi

@@ -17,6 +17,8 @@ from types import FrameType
 from typing import Any
 from weakref import WeakMethod
 
+import wrapt
+
 TESTED = {
     "accelerate": "1.15.0",
     "deepspeed": "0.19.8",
@@ -129,39 +131,4 @@ def _arguments(frame: FrameType) -> list[Any]:
 
 def after_import(name: str, callback: Callable[[Any], None]) -> None:
     """Call ``callback(module)`` now if the module is imported, and otherwise when it is."""
-    if name in sys.modules:
-        callback(sys.modules[name])
-    else:
-        sys.meta_path.insert(0, _Finder(name, callback))
-
-
-class _Finder:
-    """Lets the other finders find the module, and wraps its loader."""
-
-    def __init__(self, name: str, callback: Callable[[Any], None]) -> None:
-        self._name = name
-        self._callback = callback
-
-    def find_spec(self, name: str, path: Any, target: Any = None) -> Any:
-        if name != self._name:
-            return None
-        for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
-            spec: Any = hasattr(finder, "find_spec") and finder.find_spec(name, path, target)
-            if spec:
-                spec.loader = spec.loader and _Loader(spec.loader, self._callback)
-                return spec
-        return None
-
-
-class _Loader:
-    def __init__(self, loader: Any, callback: Callable[[Any], None]) -> None:
-        self._loader = loader
-        self._callback = callback
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
-
-    def exec_module(self, module: Any) -> None:
-        module.__loader__ = module.__spec__.loader = self._loader
-        self._loader.exec_module(module)
-        self._callback(module)
+    wrapt.register_post_import_hook(callback, name)

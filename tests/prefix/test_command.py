@@ -97,6 +97,15 @@ def test_a_python_without_the_package_trains_and_says_so(tmp_path: Path) -> None
     assert ended.stderr.count(f"Nothing is quantized in {tmp_path}") == 1
 
 
+@pytest.mark.parametrize("has_torch", [False, True])
+def test_a_python_without_wrapt_says_so_if_it_could_train(has_torch: bool, tmp_path: Path) -> None:
+    venv.create(tmp_path, symlinks=True)
+    if has_torch:
+        next(tmp_path.glob("lib/*/site-packages")).joinpath("torch.py").touch()
+    ended = run("env", "-C", tmp_path, tmp_path / "bin" / "python", "-c", "print(1)")
+    assert (ended.stdout, ended.stderr.count("Nothing is quantized")) == ("1\n", has_torch)
+
+
 def test_old_pythons_can_parse_what_they_run_at_their_start() -> None:
     source = Path(_run._SITE, "sitecustomize.py").read_text()
     tree = ast.parse(source, feature_version=(3, 4))

@@ -44,6 +44,23 @@ def _watch_machines():
     import_module("consensus_opt.backends.lifelines").watch_default_group()
 
 
+def _hook_imports():
+    """Let the libraries that train start the package, now or when they are imported."""
+    try:
+        from wrapt import register_post_import_hook as hook
+    except ImportError:  # then the package is missing too, which matters only beside torch
+        if import_module("importlib.util").find_spec("torch"):
+            _start()
+        return
+    hook(lambda optim: _start_before(optim.Optimizer, "__init__"), "torch.optim")
+    hook(
+        lambda c10d: _start_before(c10d, "_update_default_pg", then=_watch_machines),
+        "torch.distributed.distributed_c10d",
+    )
+    hook(lambda _: _start(), "deepspeed")
+    hook(lambda _: _start(), "horovod.torch")
+
+
 def _select_interfaces():
     """Give gloo the interfaces of the launching node, if this node has them and selects none."""
     names = os.environ.get("PYTHON_CONSENSUS_OPT_IFNAME", "").replace("+", ",")
@@ -68,19 +85,8 @@ def _run_next_sitecustomize():
 
 _OPTIONS = os.environ.get("PYTHON_CONSENSUS_OPT", "")
 if _OPTIONS and sys.version_info >= (3, 10):
-    from runpy import run_path
-
     _start = functools.cache(_start)
     os.environ.setdefault("NCCL_LAUNCH_ORDER_IMPLICIT", "1")  # a launcher may not have passed it on
     _select_interfaces()
-    # Run that file by itself, because importing it from the package would import torch.
-    _patching = run_path(os.path.join(_HERE, "..", "..", "patching.py"))
-    after_import = _patching["after_import"]
-    after_import("torch.optim", lambda optim: _start_before(optim.Optimizer, "__init__"))
-    after_import(
-        "torch.distributed.distributed_c10d",
-        lambda c10d: _start_before(c10d, "_update_default_pg", then=_watch_machines),
-    )
-    after_import("deepspeed", lambda _: _start())
-    after_import("horovod.torch", lambda _: _start())
+    _hook_imports()
 _run_next_sitecustomize()
