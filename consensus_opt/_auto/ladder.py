@@ -42,8 +42,8 @@ _LOW_RANK_SHARE, _LOW_RANK_PARAMS = 1 / 16, 3.2e6
 _GAP_OF_A_LATE_STEP = 0.03
 """What each step of ``round_trip`` after the first added there."""
 _ROUND_TRIPS = 1, 2, 4, 8
-_LEAST_SHARE = 1 / 64
-"""Control never sends less."""
+_LEAST_SHARE, _SPARE_BYTES = 1 / 64, 512
+"""Control never sends less, and a budget needs some bytes beyond that for whole blocks."""
 _SHORT_ROUND = 1 / 3
 """Without a clock, steps may block only for rounds that take at most this share of a step."""
 
@@ -194,7 +194,8 @@ def _with_budget(rung: Rung, job: Job, hidden_bytes: float) -> Rung:
     steering = rung.method.steering
     if steering is None or not steering.follows_link:
         return rung
-    budget = max(rung.size, min(LINK_FILL * hidden_bytes, job.sends(SIGN_BYTES)))
+    least = max(rung.size, _LEAST_SHARE * job.sends(SIGN_BYTES) + _SPARE_BYTES)
+    budget = max(least, min(LINK_FILL * hidden_bytes, job.sends(SIGN_BYTES)))
     control = replace(steering, max_bytes=round(budget), min_share=None)
     return rung._replace(method=replace(rung.method, control=control))
 

@@ -140,10 +140,15 @@ def _measures(rank: int) -> str:
     model = DDP(network())
     optimizer = ConsensusOptimizer(torch.optim.AdamW(model.parameters()), auto(), model=model)
     train(model, [optimizer], rank, 12)
+    twin = DDP(network())
+    resumed = ConsensusOptimizer(torch.optim.AdamW(twin.parameters()), auto(), model=twin)
+    resumed.load_state_dict(optimizer.state_dict())
+    train(twin, [resumed], rank, 2)
+    assert resumed.method == optimizer.method
     return repr(optimizer.method.auto.decision)
 
 
-def test_all_ranks_measure_one_link() -> None:
+def test_all_ranks_measure_one_link_and_resume_on_their_rung() -> None:
     found = run_ranks(3, _measures)
     assert len(set(found)) == 1
     assert found[0].startswith("Decision(")
@@ -201,6 +206,7 @@ def test_in_ddps_join_no_rank_waits_for_a_survey() -> None:
     assert run_ranks(2, _joins) == ["quantized_gradients"] * 2
 
 
+@patch.object(survey, "probe", None)  # a job that is given its link has no use for it
 def _resumes(rank: int, folder: Path) -> bool:
     def start() -> tuple[Any, Any]:
         model = DDP(network())

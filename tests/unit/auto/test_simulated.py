@@ -102,6 +102,14 @@ def test_a_job_that_has_had_an_exact_all_reduce_looks_at_its_data_in_the_rounds(
     assert job.train(13, is_sorted=True).are_identical
 
 
+@pytest.mark.parametrize("shape", [(5, 10), (1, 1)])
+def test_a_budget_has_room_for_a_round_of_a_tiny_model(shape: tuple[int, int]) -> None:
+    job = Simulation(nn.Linear(*shape), 2, auto(link=40), optim.AdamW, nn.functional.mse_loss)
+    for _ in range(12):
+        job.step(torch.randn(2, 8, shape[0]), torch.randn(2, 8, shape[1]))
+    assert isinstance(job.optimizer.method.steering.max_bytes, int)
+
+
 def test_a_fast_link_gets_an_exact_all_reduce() -> None:
     for method in auto(link=0.1), auto():  # stacked workers have no link at all
         assert Job(method).train(10).optimizer.method.gradient_bits == 32
