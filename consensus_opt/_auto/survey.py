@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Sequence
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -23,6 +23,8 @@ from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
 _FIRST_BYTES, _MOST_BYTES = 1 << 13, 1 << 25
+_SMALL_PROBES = 16
+"""So many of a small probe's largest transfers make up the model."""
 _LEAST_GROWTH, _MOST_GROWTH = 1.5, 8
 _SECONDS = 0.03
 """A timed transfer lasts at least so long; a token bucket holds less."""
@@ -101,7 +103,21 @@ def compare_data(context: Context, sketches: Sequence[Tensor]) -> _data_skew.Dat
     return found
 
 
-def probe(context: Context, device: torch.device) -> tuple[Link, float]:
+def small_probe(context: Any, parameters: Sequence[Tensor]) -> float | None:
+    """Return the bandwidth for the log's estimate of DDP, with a fraction of one step's bytes.
+
+    Of a ``Context`` it needs ``transport``, ``shards`` and ``job``.
+    """
+    if context.transport.size == 1:
+        return None
+    (size,) = largest(context, [sum(each.nbytes for each in parameters)])
+    most = math.ceil(size / _SMALL_PROBES / context.job.ranks_per_worker)
+    device = next((each.device for each in parameters if each.is_cuda), torch.device("cpu"))
+    link, _ = probe(context, device, min(most, _MOST_BYTES))
+    return link.bandwidth
+
+
+def probe(context: Context, device: torch.device, most: int = _MOST_BYTES) -> tuple[Link, float]:
     """Time the link as all ranks use it together. Also return the seconds that this has taken."""
     across = cast(PointToPoint, context.transport.levels()[-1])
     if not across.waits_on_device:
@@ -119,12 +135,12 @@ def probe(context: Context, device: torch.device) -> tuple[Link, float]:
     size = _FIRST_BYTES // context.job.ranks_per_worker
     while True:
         taken = seconds(size)
-        if taken >= enough or size >= _MOST_BYTES:  # a second one tells a slow link from a hiccup
+        if taken >= enough or size >= most:  # a second one tells a slow link from a hiccup
             taken = min(taken, seconds(size))
-        if taken >= enough or size >= _MOST_BYTES:
+        if taken >= enough or size >= most:
             break
         growth = min(_LEAST_GROWTH * enough / taken, _MOST_GROWTH)
-        size = min(math.ceil(growth * size), _MOST_BYTES)
+        size = min(math.ceil(growth * size), most)
     bandwidth = context.job.ranks_per_worker * size / max(taken - empty, taken / 4)
     return Link(rounded(bandwidth), rounded(latency)), sum(times) + 2 * len(times) * empty
 

@@ -78,6 +78,7 @@ def prepare_start(keeper: Keeper) -> None:
         link, _ = survey.probe(context, device)
         values, has_risk = survey.largest(context, [sum(p.numel() for p in trained), bool(risk)])
     size = Job(int(values) * context.shards.size, workers).sends(ladder.QUANTIZED_BYTES)
+    keeper.monitor.log.bandwidth = link.bandwidth
     if size > _LONG_MESSAGE * link.bandwidth and not has_risk:
         keeper.exchange.frugal_values = FRUGAL_PASSES * int(values)
     keeper.exchange.holds_buckets = True  # or the first step's messages would hide its computation
@@ -287,6 +288,7 @@ class Tuner:
             if climb.needs_probe(present, seen.timing):
                 probe = survey.probe(keeper.context, _parameters(keeper).device)
                 climb.note_probe(seen.step, *probe)
+                keeper.monitor.log.bandwidth = climb.link.bandwidth
             chosen = climb.advance(members.rungs, present, seen)
         if chosen is None:
             return
@@ -314,7 +316,7 @@ class Tuner:
             choice = f"It chooses --method '{call}'{'' if self.is_settled else ', and times it'}."
             risk = wording.of_risk(job.risk, auto.max_gap) * (chosen.name != ladder.EXACT)
             line = " ".join(filter(None, [line, too_far, choice, risk]))
-            log.note_decision(line, f"{call} at step {clock}")
+            log.note_decision(line)
             members.is_announced = self.is_settled
         else:
             line += f" It keeps --method '{call}', which it chose at step {decision.step}."

@@ -19,6 +19,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.weak import WeakIdKeyDictionary
 
+from consensus_opt._auto.survey import small_probe
 from consensus_opt._prefix.ddp_start import Construction, FirstGradients
 from consensus_opt._prefix.guarantees.obstacles import UNAVERAGED, UnaveragedParameters
 from consensus_opt._prefix.job import PrefixedJob
@@ -173,6 +174,8 @@ class PrefixedHook(DDPHook):
         job.is_handled = True
         replica_size = job.agree_on_replica_size(self.have_met)
         quantized = connected_state(self.ddp(), job.options.method, replica_size, job.sinks())
+        connection = quantized._connection
+        connection.log.bandwidth = small_probe(connection, self.ddp()._module_parameters)
         return _CommHook(quantized, quantized_hook)
 
 
@@ -189,7 +192,6 @@ class Wrappers:
         self.constructions = 0
         self.parameters: Any = WeakIdKeyDictionary()
         self._gradient_bytes = 0
-        self._broadcast_bytes = 0
         self._construction: Construction | None = None
 
     def holding(self, parameters: Sequence[Tensor]) -> list[PrefixedHook]:
@@ -243,12 +245,11 @@ class Wrappers:
         hook.request(None if is_builtin else _CommHook(*arguments))
 
     def broadcast(self, original: Any, group: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
-        """Count what DDP broadcasts to all ranks; its constructor leaves out what they all have."""
+        """Leave out of the constructor's broadcast what all ranks have already."""
         if group.size() != dist.get_world_size():
             return original(group, tensors, *args, **kwargs)
         if self._construction is not None:
             tensors = self._construction.to_broadcast(tensors, group)
-        self._broadcast_bytes += sum(each.numel() * each.element_size() for each in tensors)
         return original(group, tensors, *args, **kwargs) if tensors else None
 
     def count_gradients(self, size: int) -> None:
@@ -266,6 +267,5 @@ class Wrappers:
 
     def report_traffic(self, log: RunLog) -> None:
         """Add to a summary what DDP itself has sent since the last call."""
-        log.count_ddp(self._gradient_bytes, self._broadcast_bytes)
+        log.count_ddp(self._gradient_bytes)
         self._gradient_bytes = 0
-        self._broadcast_bytes = 0

@@ -204,7 +204,7 @@ class ShardedModels:
 
     def report_traffic(self, log: RunLog) -> None:
         """Add to a summary what FSDP itself has sent between the replicas since the last call."""
-        log.count_ddp(self._gradient_bytes, 0)
+        log.count_ddp(self._gradient_bytes)
         self._gradient_bytes = 0
 
 

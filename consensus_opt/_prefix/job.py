@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 
 from consensus_opt._advice import UNDER_PREFIX
+from consensus_opt._auto.survey import small_probe
 from consensus_opt._prefix.auto import AutoFollower
 from consensus_opt._prefix.guarantees.channel import Connect
 from consensus_opt._prefix.guarantees.script import ScriptHooks
@@ -164,8 +165,10 @@ class PrefixedJob:
         """
         self.is_handled = True
         workers = optimizer.workers
-        workers.monitor.sinks = self.sinks(self._optimizers)
+        workers.monitor.sinks = [*workers.monitor.sinks, *self.sinks(self._optimizers)]
         self._optimizers += 1
+        if workers.method.auto is None or workers.method.auto.link:  # else auto() probes
+            workers.monitor.log.bandwidth = small_probe(workers, workers.engine.parameters())
         if not workers.has_rounds and workers.method.auto is None:
             if workers.saves_method:
                 self.fall_back("it had done so before its checkpoint")

@@ -64,6 +64,14 @@ class _Progress:
     def has_ended(self) -> bool:
         return self.last_step is not None and self.clock >= self.last_step
 
+    def saved_model(self) -> str:
+        """Return the summary's sentence on the saved model, if it needs one of the prefix."""
+        if self.has_common_model:
+            return "Whatever the script has evaluated or saved is the workers' mean at that step."
+        if self.needs_average:
+            return "What the script has saved is worker 0's model."
+        return ""
+
     def final_warning(self) -> str:
         """Return what to say at exit if the script has not got the mean model that it expected."""
         if self.last_step is None or self.has_common_model or not self.needs_average:
@@ -130,6 +138,7 @@ class Training:
         monitor = optimizer.workers.monitor
         monitor.saves.stop()
         optimizer.workers.diagnostics.watch(None)  # the first step may be the same on all
+        monitor.log.saved_model = followed.progress.saved_model
         monitor.log.missing_mean = followed.progress.final_warning
         hook = optimizer.register_step_pre_hook(partial(self._before_step, followed))
         # An adapter's own hook may need total_steps already.
@@ -267,7 +276,6 @@ def _average(optimizer: ConsensusOptimizer, supervisor: Supervisor | None) -> No
         supervisor.common_model.statistics.repair()
         supervisor.common_model.forget()  # a rank that is behind may still ask for the mean
     workers.drain()
-    sent_before, _ = workers.traffic()
     with ExitStack() as stack:
         for buffer in (each for model in optimizer.models for each in model.buffers()):
             if not buffer.is_inference():
@@ -275,8 +283,6 @@ def _average(optimizer: ConsensusOptimizer, supervisor: Supervisor | None) -> No
         ConsensusOptimizer.synchronize(optimizer)  # Horovod's subclass uses that name for gradients
     if supervisor is not None:
         supervisor.common_model.note_equal()
-    sent, _ = workers.traffic()
-    workers.monitor.log.final_average_bytes += sent - sent_before
     # timm's Lookahead would pull each worker back toward its own slow weights.
     for parameter, state in workers.engine.state.items():
         if isinstance(state, dict) and "lookahead_slow_buff" in state:

@@ -17,6 +17,7 @@ from torch.optim.optimizer import (
 
 from consensus_opt._advice import UNDER_PREFIX
 from consensus_opt._prefix import (
+    curves,
     ddp,
     ddp_optimizer,
     deepspeed,
@@ -26,6 +27,7 @@ from consensus_opt._prefix import (
     fsdp,
     hidden_optimizer,
     horovod,
+    script_calls,
 )
 from consensus_opt._prefix.guarantees.norms import NORMS
 from consensus_opt._prefix.job import PrefixedJob
@@ -79,6 +81,8 @@ def start(options: str, earlier: PrefixedJob | None = None) -> PrefixedJob:
 @cache
 def _patch_engines(job: PrefixedJob) -> list[hidden_optimizer.Adopter]:
     """Install the patches that all methods need."""
+    script_calls.install()  # first, so that it sees only what the other patches let through
+    curves.install()
     wrappers = ddp.install(job)
     sharded = fsdp.install(job)
     horovod.install(job)

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from consensus_opt.backends import traffic
 from consensus_opt.backends.process_groups import job_timeout
 from consensus_opt.errors import TIMEOUT, PeerError, integer, seconds
 from consensus_opt.transports import Pending, all_reduce_bytes
@@ -109,6 +110,13 @@ class BackendTransport(PointToPoint):
     def store(self) -> Any:
         """A store that all ranks reach while a call of theirs is stuck, if there is one."""
         return None if self._liveness is None else self._liveness.store
+
+    def _count(self, size: int) -> None:
+        """Count the bytes that this rank sends in an operation that starts."""
+        traffic.count(self.job_ranks[: self.size], size)
+
+    def _count_broadcast(self, flat: Tensor, source: int) -> None:
+        self._count(traffic.broadcast_bytes(flat, self.rank - source, self.size))
 
     def drop_messages(self) -> None:
         """Give up the operations in flight, if this backend would wait for them at exit."""

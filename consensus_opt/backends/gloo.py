@@ -85,6 +85,7 @@ class GlooTransport(TorchTransport):
     def start_patient_gather(self, values: Tensor, out: Tensor) -> Pending:
         """Lift the timeout, which gloo counts from the start; a dead rank is still noticed."""
         self._gathers += 1
+        self._count((self.size - 1) * values.nbytes)
         options = distributed_c10d.AllToAllOptions()
         options.timeout = _NO_TIMEOUT
         copies = values.expand_as(out).contiguous()
@@ -111,6 +112,7 @@ class GlooTransport(TorchTransport):
         self.wait_for_round()
         host = HostStaging([flat], [flat], self._needs_host)
         data = host[flat].view(torch.uint8)
+        self._count_broadcast(data, source)
         with self.naming():
             works = Works(self, [Started(self._group.broadcast(data, source))])
         works.wait()

@@ -30,7 +30,7 @@ from consensus_opt.backends.gradients.coordinator import unguarded
 from consensus_opt.backends.stores import meet
 from consensus_opt.errors import PeerError
 from consensus_opt.patching import require
-from consensus_opt.transports import Pending, plain_values
+from consensus_opt.transports import Pending, all_reduce_bytes, plain_values
 from consensus_opt.transports.pipeline import is_in_background, wait_until_awaited
 from consensus_opt.transports.point_to_point import Message
 from consensus_opt.transports.transport import Then
@@ -136,10 +136,12 @@ class HorovodTransport(BackendTransport):
         self.device = next((p.device for p in optimizer.workers.engine.parameters()), self.device)
 
     def start_sum(self, flat: Tensor) -> Pending:
+        self._count(all_reduce_bytes(flat, self.size))
         return self._in_place("sum", hvd.allreduce_async_, flat, op=hvd.Sum)
 
     def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
         """Start one alltoall; ranks without neighbours take part with an empty tensor."""
+        self._count(sum(data.nbytes for _, data in sends))
         splits = torch.zeros(self.size, dtype=torch.int32, device="cpu")
         for peer, data in sends:
             splits[peer] = data.numel()
@@ -184,6 +186,7 @@ class HorovodTransport(BackendTransport):
         host.copy_back()
 
     def _start_broadcast(self, flat: Tensor, source: int) -> Pending:
+        self._count_broadcast(flat, source)
         root = self.process_set.ranks[source]
         return self._in_place("broadcast", hvd.broadcast_async_, flat.view(torch.uint8), root)
 
@@ -199,6 +202,7 @@ class HorovodTransport(BackendTransport):
     def start_gather(self, values: Tensor, out: Tensor) -> Pending:
         if self.process_set.process_set_id == 0:  # hvd.join() concerns only the global set
             self._wake_joined_ranks()
+        self._count((self.size - 1) * values.nbytes)
         kind = f"gather {values.numel()}"
         started = self._start(kind, hvd.allgather_async, values.view(torch.uint8).view(-1))
 

@@ -29,7 +29,7 @@ from consensus_opt.backends.failure_detection import LivenessCheck, failure
 from consensus_opt.backends.ledger import Ledger, Operation, awaiting
 from consensus_opt.errors import PeerError, RankMismatchError
 from consensus_opt.topology.mixing_matrix import MixingMatrix
-from consensus_opt.transports import Pending
+from consensus_opt.transports import Pending, all_reduce_bytes
 from consensus_opt.transports.pipeline import is_in_background
 from consensus_opt.transports.point_to_point import Message
 from consensus_opt.transports.transport import Then
@@ -113,6 +113,7 @@ class TorchTransport(BackendTransport):
         return connect_beside([self], connect)
 
     def start_sum(self, flat: Tensor) -> Pending:
+        self._count(all_reduce_bytes(flat, self.size))
         with self.naming():
             work = dist.all_reduce(flat, group=self._group, async_op=True)
         return Works(self, [Started(work, self._ledger.collective(f"sum on {flat.device.type}"))])
@@ -131,6 +132,7 @@ class TorchTransport(BackendTransport):
         Messages in host memory use the methods of the group, because torch's functions need a
         default process group, which jobs under Horovod and MPI lack.
         """
+        self._count(sum(data.nbytes for _, data in sends))
         if any(not (data.is_cpu or self._needs_host(data)) for _, data in (*sends, *receives)):
             return self._post_on_device(sends, receives)
         host = HostStaging.of_messages(sends, receives, self._needs_host)
@@ -167,6 +169,7 @@ class TorchTransport(BackendTransport):
         nothing = sends[0][:0]  # what a rank sends to itself
         inputs = list(sends)
         inputs[self.rank] = nothing
+        self._count(sum(each.nbytes for each in inputs))
         outputs = list(receives)
         outputs[self.rank] = nothing
         with self.naming():
@@ -188,11 +191,13 @@ class TorchTransport(BackendTransport):
 
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
         self.wait_for_round()
+        self._count_broadcast(flat, source)
         with self.naming():
             dist.broadcast(flat.view(torch.uint8), self.job_ranks[source], group=self._group)
 
     def start_gather(self, values: Tensor, out: Tensor) -> Pending:
         """Send to all ranks directly: gloo's all-gather is a ring, with a latency for each hop."""
+        self._count((self.size - 1) * values.nbytes)
         copies = values.expand_as(out).contiguous()
         with self.naming():
             work = dist.all_to_all_single(out, copies, group=self._group, async_op=True)

@@ -21,13 +21,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from consensus_opt.backends import process_groups
+from consensus_opt.backends import process_groups, traffic
 from consensus_opt.backends.base import BackendTransport, HostStaging
 from consensus_opt.elastic import secret, store
 from consensus_opt.elastic.key_values import Store
 from consensus_opt.elastic.waiter import Interrupted, Waiter
 from consensus_opt.transports.point_to_point import Message
-from consensus_opt.transports.transport import Done, Pending, Then
+from consensus_opt.transports.transport import Done, Pending, Then, all_reduce_bytes
 
 _DIST: Any = dist
 _CONNECTING = 60.0
@@ -97,6 +97,9 @@ class MemberTransport(BackendTransport):
         if not hmac.compare_digest(received.numpy().tobytes(), expected):
             raise secret.SecretError("a process without the job's secret has connected as a member")
 
+    def _count(self, size: int) -> None:
+        traffic.count((), size)  # members have no ranks in torch's job, which spans one node
+
     def _needs_host(self, tensor: Tensor) -> bool:
         return self.size > 1 and not tensor.is_cpu and tensor.device.type not in self._groups
 
@@ -104,6 +107,7 @@ class MemberTransport(BackendTransport):
         if self._needs_host(flat):
             host = HostStaging([flat], [flat], self._needs_host)
             return Then(self.start_sum(host[flat]), host.copy_back)
+        self._count(all_reduce_bytes(flat, self.size))
         return self._start(flat, lambda group: [group.allreduce([flat])])
 
     def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
@@ -114,6 +118,8 @@ class MemberTransport(BackendTransport):
             host = HostStaging.of_messages(sends, receives, self._needs_host)
             staged = ([(peer, host[data]) for peer, data in each] for each in (sends, receives))
             return Then(self.post(*staged), host.copy_back)
+
+        self._count(sum(data.nbytes for _, data in sends))
 
         def start(group: Any) -> list[Any]:
             if like.is_cuda:  # one after the other, NCCL's messages would wait for each other
@@ -127,6 +133,7 @@ class MemberTransport(BackendTransport):
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
         self.wait_for_round()
         host = HostStaging([flat] if source == self.rank else [], [flat], self._needs_host)
+        self._count_broadcast(flat, source)
         sent = host[flat]
         self._start(sent, lambda group: [group.broadcast(sent.view(torch.uint8), source)]).wait()
         host.copy_back()
@@ -141,6 +148,7 @@ class MemberTransport(BackendTransport):
     def start_gather(self, values: Tensor, out: Tensor) -> Pending:
         out[self.rank] = values  # a single member has no group
         # An all-to-all takes one hop; gloo's all-gather would take one for each rank.
+        self._count((self.size - 1) * values.nbytes)
         copies = values.expand_as(out).contiguous()
         return self._start(values, lambda group: [group.alltoall_base(out, copies, [], [])])
 

@@ -19,9 +19,10 @@ from consensus_opt.checkpoint.files import allowing_numpy
 from consensus_opt.integrations.accelerate import Accelerator, extend
 from consensus_opt.integrations.autopatch.block import BLOCK, at, deepspeed_config
 from consensus_opt.integrations.from_json import MethodLike
-from consensus_opt.integrations.replicas import averaged, end_training, metrics
+from consensus_opt.integrations.replicas import averaged, end_training
 from consensus_opt.integrations.worker_checkpoints import needing_mean
 from consensus_opt.patching import importing, patched, require
+from consensus_opt.rounds.monitoring.curves import curves_of
 
 with importing("transformers", "pip install 'consensus-opt[huggingface]'"):
     from transformers import PreTrainedModel, Trainer, TrainerCallback
@@ -93,7 +94,7 @@ class ConsensusTrainer(Trainer):
         """Log ``optimizer.summary()`` with the training loss; it sends no message."""
         if "loss" in logs or "train_loss" in logs:
             for index, optimizer in enumerate(self.accelerator.consensus_optimizers):
-                logs.update(metrics(optimizer, index))
+                logs.update(curves_of(optimizer.workers.monitor.log, index))
         super().log(logs, *args, **kwargs)
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:

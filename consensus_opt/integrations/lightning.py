@@ -23,13 +23,13 @@ from consensus_opt.integrations.replicas import (
     averaged,
     compute_gradients_first,
     end_training,
-    metrics,
     no_sync,
 )
 from consensus_opt.integrations.worker_checkpoints import needing_mean
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.patching import importing, require
 from consensus_opt.rounds._agreement.handshake import Call
+from consensus_opt.rounds.monitoring.curves import curves_of
 from consensus_opt.transports.raise_on_all_ranks import raise_on_all_ranks
 
 with importing("lightning", "pip install 'consensus-opt[lightning]'"):
@@ -105,7 +105,9 @@ class ConsensusStrategy(DDPStrategy):
         connector = self.lightning_module.trainer._logger_connector
         wrapped = self._wrapped()
         if optimizer in wrapped and connector.should_update_logs:
-            connector.log_metrics(metrics(optimizer, wrapped.index(optimizer)))
+            connector.log_metrics(
+                curves_of(optimizer.workers.monitor.log, wrapped.index(optimizer))
+            )
         return output
 
     @property

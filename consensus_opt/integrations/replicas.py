@@ -139,9 +139,3 @@ def end_training(optimizers: Sequence[ConsensusOptimizer]) -> None:
         optimizer.synchronize()
     for optimizer in optimizers:
         optimizer.log_summary()
-
-
-def metrics(optimizer: ConsensusOptimizer, index: int) -> dict[str, float]:
-    """Return ``summary()`` as ``consensus/NAME``; of a second optimizer as ``consensus_1/NAME``."""
-    prefix = f"consensus_{index}" if index else "consensus"
-    return {f"{prefix}/{name}": value for name, value in optimizer.summary().items()}

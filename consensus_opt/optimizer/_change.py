@@ -354,11 +354,8 @@ class MethodChanges(Collectives):
     def _make_identical(self) -> None:
         """Give all workers the mean model and moments, and all else from worker 0; collective."""
         keeper = self._keeper
-        sent_before, _ = keeper.context.traffic()
         self.mean_model.synchronize("average")
         context = keeper.context
         scalers = [scaler for each in self._scalers or () if (scaler := each()) is not None]
         counters = [*context.engine.counters(), *progress_of_schedulers(context.engine)]
         make_identical(context, context.trained(keeper.state.moved), scalers, counters)
-        sent, _ = context.traffic()
-        keeper.monitor.log.change_bytes += sent - sent_before

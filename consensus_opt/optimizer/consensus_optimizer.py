@@ -244,12 +244,13 @@ class ConsensusOptimizer(MethodChanges):
         """Return this process's statistics since its first step, without communicating.
 
         - ``rounds`` and ``bytes_sent``
+        - ``link_bytes``: all that this worker has sent to the others, also between rounds
         - ``ddp_bytes``: what an all-reduce of gradients between the workers would have sent
         - ``gradient_bytes``, only if the script still averages gradients between workers: the
           ``ddp_bytes`` of those steps, which ``bytes_sent`` includes
         - ``wait_share``: the fraction of the time spent waiting for rounds
-        - the latest ``distance``, ``target``, ``push`` and ``quantization_error``, if the method
-          has them
+        - the latest ``distance``, ``target``, ``bits``, ``push``, ``radius``, ``target_radius`` and
+          ``quantization_error``, if the method has them
         - ``differed_at_step``, only if ``quantized_gradients()`` has found that its workers differ
         """
         return self._keeper.monitor.log.figures()

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Protocol
 from weakref import WeakSet
 
+import torch
 from torch import Tensor
 
 from consensus_opt.rounds.monitoring.run_log import RunLog
+from consensus_opt.rounds.monitoring.stragglers import with_step_times
+from consensus_opt.rounds.monitoring.telemetry import RoundRecord
+from consensus_opt.rounds.step_timer import StepTimer
+from consensus_opt.transports.tensors import is_capturing
 from consensus_opt.transports.transport import SoloTransport, Transport
 
 
@@ -42,9 +48,11 @@ class Checker:
         granted: The highest request in the latest pass, if all ranks had data in it.
         is_urgent: Whether each step without a survey may be dear, so that no message is left out.
         is_in_join: Whether the script uses DDP's ``join()``, in which ranks cannot stop together.
+        timer: Times the steps, and has the times of the other workers from their messages.
     """
 
     def __init__(self) -> None:
+        self.timer = StepTimer()
         self.is_on = False
         self.compares = True
         self.request = 0
@@ -69,6 +77,14 @@ class Checker:
 
     def note_load(self) -> None:
         self.loads += 1
+
+    def with_times(self, record: RoundRecord, device: torch.device) -> RoundRecord:
+        """End a step; add the workers' times and the wait in the script's calls to its record."""
+        if not is_capturing(device):
+            self.timer.stop(record.step)
+            self.timer.start(record.step, device)
+        in_script = self.timer.take_idle_seconds(device, 0.0)
+        return with_step_times(replace(record, idle_seconds=in_script), self.timer.of_workers)
 
     def before_update(self) -> None:
         """Compute the checksums that are due; every rank's optimizer calls this in its step."""

@@ -178,7 +178,8 @@ class Comparison:
         has_loaded = self._has_loaded or self._loads != checker.loads
         self._has_loaded = False
         self._loads = checker.loads
-        header = Header(checker.step, has_loaded, False, checker.request, has_data)
+        busy = round(1e6 * checker.timer.busy)
+        header = Header(checker.step, has_loaded, False, checker.request, has_data, busy)
         check = self._check
         if check is None:
             return _differences.message([], header)
@@ -216,6 +217,8 @@ class Comparison:
         self._checker.log.read_check(gather.find_difference)
         header = Header.of(gather.rows)
         self._checker.granted = header.request if header.has_data else 0
+        busy = enumerate(gather.rows[:, -1].tolist())
+        self._checker.timer.of_workers = {worker: each / 1e6 for worker, each in busy if each}
         if header.has_checksums:
             self._check = None
         if header.has_loaded:

@@ -31,6 +31,7 @@ class Header(NamedTuple):
         has_checksums: Whether the message has its checksums, which a GPU may deliver later.
         request: The number of the survey for which ``auto()`` asks; 0 if it asks for none.
         has_data: Whether the ranks will take a step after this pass, and so can join a survey.
+        busy: The microseconds for which the slowest of the ranks has computed in a recent step.
     """
 
     step: int
@@ -38,17 +39,19 @@ class Header(NamedTuple):
     has_checksums: bool
     request: int = 0
     has_data: bool = True
+    busy: int = 0
 
     @classmethod
     def of(cls, rows: Rows) -> Header:
         """Merge the headers of several messages."""
-        steps, loaded, complete, requests, have_data = rows[:, -len(cls._fields) :].T
+        steps, loaded, complete, requests, have_data, busy = rows[:, -len(cls._fields) :].T
         return cls(
             step=int(steps.max()),
             has_loaded=bool(loaded.any()),
             has_checksums=bool(complete.all()),
             request=int(requests.max()),
             has_data=bool(have_data.all()),
+            busy=int(busy.max()),
         )
 
 

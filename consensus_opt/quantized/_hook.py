@@ -52,6 +52,7 @@ class _Connection(NamedTuple):
     job: JobDescription
     log: RunLog
     step_numbers: Iterator[int]
+    shards: Transport
 
 
 _CONNECTIONS: dict[tuple[Any, str], _Connection] = {}
@@ -137,7 +138,7 @@ class QuantizedState:
         connection.log.count_step(self._clock)
         self._exchange.checker.step = self._clock + 1
         if connection.job.workers > 1:
-            record = self._recorder.end_step(self._clock)
+            record = self._exchange.checker.with_times(self._recorder.end_step(self._clock), device)
             idle_seconds = self._timer.take_idle_seconds(device, record.wait_seconds)
             record = connection.log.add(record, connection.job, idle_seconds)
             for sink in self._sinks:
@@ -215,7 +216,7 @@ def _connect(ddp: DDP, method: Method, replica_size: ReplicaSize) -> _Connection
         log = RunLog()
         Finalize(None, log.finish, exitpriority=0)  # this prints the summary when Python ends
         job = JobDescription.of(method, transport, shards=SoloTransport())
-        _CONNECTIONS[group, options] = _Connection(transport, job, log, count(1))
+        _CONNECTIONS[group, options] = _Connection(transport, job, log, count(1), SoloTransport())
     return _CONNECTIONS[group, options]
 
 

@@ -315,6 +315,8 @@ class GradientSteps(Keeper):
         if self.state.rounds:  # the records go on from those of an earlier method
             self.assign(rounds=self.state.rounds + 1)
         record = self._recorder.end_step(self.state.clock, self.state.rounds)
+        device = self.context.participants(self.state.moved).x.device
+        record = self.exchange.checker.with_times(record, device)
         self.monitor.report_step(self.context, self.state, record)
 
     @property

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from consensus_opt.backends import threads
+from consensus_opt.backends import threads, traffic
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.peers import SILENT_SECONDS, Peers
 from consensus_opt.transports.compressors import remainders
@@ -88,7 +88,8 @@ class MeanOnRequest:
         places = gather_numbers(ranks, own).tolist()
         self._rank = ranks.rank
         self._ranks = range(ranks.size)
-        self._first = places.index(own)
+        self._mates = [rank for rank, place in enumerate(places) if place == own]
+        self._first = self._mates[0]
         self._firsts = [places.index([each, own[1]]) for each in range(workers.transport.size)]
         self._log = workers.monitor.log
         device = workers.parameters().device
@@ -173,9 +174,9 @@ class MeanOnRequest:
 
     def _receive(self, kind: str, rank: int, turn: int) -> bytes:
         if kind == _WEIGHTS and self._rank != self._first:
-            return self._peers.ask(self._first, kind, rank, turn)
-        data = self._peers.ask(rank, kind, rank, turn)
-        self._log.bytes_sent += len(data)
+            return self._peers.ask(self._first, kind, rank, turn, self._rank)
+        data = self._peers.ask(rank, kind, rank, turn, self._rank)
+        self._log.fetched_bytes += len(data)
         return data
 
     def _make(self, kind: str, _: int, turn: int) -> bytes:
@@ -212,9 +213,12 @@ class MeanOnRequest:
                 lambda: self._turn >= turn or not self._is_stepping, SILENT_SECONDS
             )
 
-    def _answer(self, kind: str, rank: int, turn: int) -> bytes:
+    def _answer(self, kind: str, rank: int, turn: int, asker: int) -> bytes:
         if kind != _LEAVES:
-            return self._message(kind, rank, turn).result()
+            data = self._message(kind, rank, turn).result()
+            if asker not in self._mates:  # the count takes each of them to send as much
+                traffic.count((), len(data) // len(self._mates))
+            return data
         self._wait_for(turn)
         is_wanted = self._offer is not None and self._turn <= turn
         if is_wanted and not self._is_leaving.wait(_PARTING_SECONDS):
@@ -231,7 +235,7 @@ class MeanOnRequest:
             self.stop_stepping()
             has_crashed = hasattr(sys, "last_value")
             if self._offer is not None and not has_crashed:
-                request = _LEAVES, self._rank, self._turn
+                request = _LEAVES, self._rank, self._turn, self._rank
                 calls = [partial(self._peers.ask, rank, *request) for rank in self._ranks]
                 with suppress(RuntimeError):  # Python 3.12.0 to 3.12.2 start no thread at exit
                     wait([threads.start(each, _THREAD) for each in calls])

@@ -14,7 +14,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from statistics import median_low
 from typing import Any, NamedTuple
@@ -83,6 +83,7 @@ class Lap(NamedTuple):
         seconds: How long they took together.
         waited: The part of that in which this package waited for messages, of any optimizer.
         is_exposed: Whether no wait can have surfaced anywhere else.
+        in_script: The part of the seconds that the script spent in its own collective calls.
     """
 
     clock: int
@@ -90,6 +91,7 @@ class Lap(NamedTuple):
     seconds: float
     waited: float = 0.0
     is_exposed: bool = False
+    in_script: float = 0.0
 
     @property
     def computed(self) -> float:
@@ -105,6 +107,7 @@ class _Running:
     clock: int
     device: torch.device
     waits: _Waits = field(default_factory=_Waits)
+    in_script: _Waits = field(default_factory=_Waits)
     is_exposed: bool = False
 
 
@@ -143,11 +146,12 @@ class Stopwatch:
         laps = []
         while self._ended:
             lap, span, clock = self._ended[0]
-            if not (span.is_over() and lap.waits.read()):
+            if not (span.is_over() and lap.waits.read() and lap.in_script.read()):
                 break
             self._ended.popleft()
             steps = max(1, clock - lap.clock)
-            laps.append(Lap(clock, steps, span.seconds(), lap.waits.seconds, lap.is_exposed))
+            waited, in_script = lap.waits.seconds, lap.in_script.seconds
+            laps.append(Lap(clock, steps, span.seconds(), waited, lap.is_exposed, in_script))
         return laps
 
 
@@ -158,6 +162,24 @@ _LOCK = threading.Lock()
 def _running_laps() -> dict[Stopwatch, _Running]:
     with _LOCK:
         return {each: lap for each in _STOPWATCHES if (lap := each.running) is not None}
+
+
+@contextmanager
+def _adding_to(sums: list[tuple[torch.device, _Waits]]) -> Iterator[None]:
+    """Add the time of the block to these sums, each by the clock of its device."""
+    devices = {each for each, _ in sums if not is_capturing(each)}  # no graph can be timed
+    begun = {each: now(each) for each in devices}
+    yield
+    spans = {each: _Span(begun[each], now(each)) for each in devices}
+    for each, waits in sums:
+        if each in spans:
+            waits.add(spans[each])
+
+
+def waiting_in_script() -> AbstractContextManager[None]:
+    """Time how long the training stands still in a collective call of the script."""
+    laps = _running_laps().values() if threading.current_thread() is threading.main_thread() else ()
+    return _adding_to([(lap.device, lap.in_script) for lap in laps])
 
 
 class Computation:
@@ -211,7 +233,7 @@ class StepTimer:
 
     Attributes:
         given: The seconds that a loop by time has measured itself; None outside of such a loop.
-        of_workers: Seconds per step of each worker, from the last headers.
+        of_workers: The ``busy`` seconds of each worker, from the last headers.
         computation: Takes hidden waits out of the steps, if a budget depends on them.
         is_exposure_due: Whether that needs the coming step to be exposed.
     """
@@ -223,6 +245,7 @@ class StepTimer:
         self.is_exposure_due = False
         self._stopwatch = Stopwatch(is_of_job=False)
         self._seconds = 0.0
+        self._busy = 0.0
         self._device_waits = _Waits()
         self._hidden_waits = 0.0
 
@@ -230,6 +253,11 @@ class StepTimer:
     def seconds(self) -> float:
         """Seconds that a step computed in the last lap that is complete; 0 if there is none."""
         return self._seconds if self.given is None else self.given
+
+    @property
+    def busy(self) -> float:
+        """The same without the script's collective calls, in which it waits for slower ranks."""
+        return self._busy if self.given is None else self.given
 
     def start(self, clock: int, device: torch.device) -> None:
         """Begin a lap in which this optimizer does no work on rounds."""
@@ -239,12 +267,14 @@ class StepTimer:
         """End that lap, if there is one."""
         self._stopwatch.stop(clock)
         for lap in self._stopwatch.take():
-            computed = lap.computed
+            computed, hidden = lap.computed, 0.0
             if self.computation is not None:
                 computed = self.computation.add(lap)
-                if not lap.is_exposed:
-                    self._hidden_waits += self.computation.hidden_wait * lap.steps
+                hidden = 0.0 if lap.is_exposed else self.computation.hidden_wait * lap.steps
+            elsewhere = max(hidden, lap.in_script)
+            self._hidden_waits += elsewhere
             self._seconds = computed / lap.steps
+            self._busy = max(0.0, lap.computed - elsewhere) / lap.steps
 
     def plan_exposure(self, number: int) -> None:
         """Decide whether to expose the round of this number, which has just been launched."""
@@ -256,19 +286,12 @@ class StepTimer:
         for stopwatch, lap in _running_laps().items():
             lap.is_exposed |= stopwatch.is_of_job or stopwatch is self._stopwatch
 
-    @contextmanager
-    def waiting(self, device: torch.device) -> Iterator[None]:
+    def waiting(self, device: torch.device) -> AbstractContextManager[None]:
         """Time how long the training stands still for the messages that the block waits for."""
         sums = [(lap.device, lap.waits) for lap in _running_laps().values()]
         if device.type == "cuda":
             sums.append((device, self._device_waits))
-        devices = {each for each, _ in sums if not is_capturing(each)}  # no graph can be timed
-        begun = {each: now(each) for each in devices}
-        yield
-        spans = {each: _Span(begun[each], now(each)) for each in devices}
-        for each, waits in sums:
-            if each in spans:
-                waits.add(spans[each])
+        return _adding_to(sums)
 
     def take_idle_seconds(self, device: torch.device, host_wait: float) -> float:
         """Return the time lost to waiting since the last call, given how long the host has blocked.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import io
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stderr
 from functools import cache, partial
@@ -384,5 +385,5 @@ def test_trainer_trains_and_resumes_behind_the_prefix(tmp_path: Path) -> None:
     torchrun = BIN / "torchrun", "--standalone", "--nproc-per-node", 2
     output = output_of(*prefix, *torchrun, "-m", "tests.prefix.fsdp_trainer", tmp_path)
     assert output.count("Training starts on 2 workers of 1 rank") == 5
-    assert output.count("ended at step 5. Since step 3,") == 2
+    assert len(re.findall(r"ended at step 5\..*\n.*Time: 2 steps", output)) == 2
     assert "has no effect" not in output

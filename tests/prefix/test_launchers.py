@@ -21,6 +21,7 @@ MODULE = "tests.prefix.applications"
 PYTHON = [sys.executable, "-m", MODULE]
 BIN = Path(sys.executable).parent
 START = "Training starts on 2 workers of 1 rank"
+TOTALS = "Training with|Training is at step|Time: |Link: |Model: |Advice: "
 PROFILE = "PATH HOME OMP_NUM_THREADS TORCH_EXTENSIONS_DIR DS_ACCELERATOR GLOO_SOCKET_IFNAME"
 """What a user's shell profile would set on each node."""
 PDSH = """#!/bin/bash
@@ -41,7 +42,7 @@ def output_of(*line: object, **variables: str) -> str:
 def lines_of(output: str) -> dict[str, str]:
     """Return the package's lines in each case of an application, without the summaries."""
     _, *parts = re.split(r"case: (.+)", output)
-    said = (re.findall(r"consensus_opt: (?!Training with)(.+)", text) for text in parts[1::2])
+    said = (re.findall(rf"consensus_opt: (?!{TOTALS})(.+)", text) for text in parts[1::2])
     return dict(zip(parts[::2], map("\n".join, said), strict=True))
 
 
@@ -71,19 +72,21 @@ def test_spawned_ranks_log_once_and_pickle_a_plain_wrapper(tmp_path: Path) -> No
     output = output_of(
         *RUN, "--method=quantized_gradients(bits=8)", "--", *PYTHON, "spawn", tmp_path
     )
-    start, summary = re.findall("consensus_opt: (.+)", output)
+    start, ending, _, link, _, _ = re.findall("consensus_opt: (.+)", output)
     assert start == (
         f"{START} (backend gloo) with quantized_gradients(bits=8). "
         "The workers send their gradients in 8 bits."
     )
-    assert "ended at step 3. This process sent 102 kB (25.8% of DDP's 397 kB) in 3 steps" in summary
+    assert "ended at step 3. Its method was quantized_gradients(bits=8)." in ending
+    assert link.endswith("of DDP's 397 kB.")
     assert not names_the_package(tmp_path / "wrapper0.pt")
 
 
 def test_trainer_and_lightning_in_forked_ranks_save_their_own_checkpoints(tmp_path: Path) -> None:
-    start, summary = re.findall("consensus_opt: (.+)", output_of(*RUN, *PYTHON, "fork", tmp_path))
+    output = output_of(*RUN, *PYTHON, "fork", tmp_path)
+    start, _, time, _, _, _ = re.findall("consensus_opt: (.+)", output)
     assert START in start
-    assert f"in {4 + 2 + 3 + 3} steps" in summary
+    assert f"{4 + 2 + 3 + 3} steps took" in time
     names = "prefixed.ckpt own.ckpt checkpoint-4/optimizer.pt checkpoint-4/training_args.bin"
     assert not any(names_the_package(tmp_path / name) for name in names.split())
 

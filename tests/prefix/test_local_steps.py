@@ -189,13 +189,9 @@ def the_summary_counts_what_ddp_has_sent(rank: int) -> None:
                     loss_of(ddp, passes * step + part).backward()
             optimizer.step()
         assert_ended_in_mean(ddp)
-        # The ranks have built equal weights, so DDP sends only its buffers, in the first passes.
-        with saying(
-            f"DDP broadcast {'520 B' if skips or passes == 1 else '1.56 kB'}",
-            "The final average took another 9.5",
-        ):
-            hidden(optimizer).log_summary()
-        return hidden(optimizer).summary()["gradient_bytes"]
+        found = hidden(optimizer).summary()
+        assert found["link_bytes"] > found["bytes_sent"]  # by the final average and the headers
+        return found["gradient_bytes"]
 
     assert averaged_bytes(default_hooks.allreduce_hook, 3, skips=True) == MODEL_BYTES
     assert averaged_bytes(default_hooks.allreduce_hook, 3, skips=False) == 3 * MODEL_BYTES

@@ -140,7 +140,8 @@ class Training:
     def bits(self) -> float:
         """Return the bits for each parameter that the summary has counted so far."""
         parameters = sum(each.numel() for each in self.network.parameters())
-        return 8 * hidden(self.optimizer).summary()["bytes_sent"] / parameters
+        log = hidden(self.optimizer).workers.monitor.log
+        return 8 * (log.bytes_sent + log.fetched_bytes) / parameters
 
 
 def store() -> Any:

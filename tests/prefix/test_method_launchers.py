@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -36,13 +37,13 @@ def test_trainer_and_lightning_tell_their_last_step(tmp_path: Path) -> None:
     last_steps = {"Trainer": 4, "Lightning": 6, "Lightning resumes": 12, "two optimizers": 7}
     for name, step in last_steps.items():
         assert f"Step {step} averages the workers" in said[name]
-    assert "ended at step 4. Since step 2," in output
+    assert re.search(r"ended at step 4\..*\n.*Time: 2 steps", output)
     assert_no_warning(output)
 
 
 def test_accelerate_accumulates_and_skips_a_step_on_all_ranks(tmp_path: Path) -> None:
     output = output_of(*RUN, "--method=dppf(2)", "--total-steps=7", *PYTHON, "accelerate", tmp_path)
-    assert "Gradients that were still averaged between workers took 132 kB" in output
+    assert "The workers' radius was" in output
     assert_no_warning(output)
 
 

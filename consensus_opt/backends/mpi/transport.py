@@ -20,7 +20,7 @@ from torch import Tensor
 from consensus_opt.backends.base import BackendTransport, HostStaging
 from consensus_opt.backends.failure_detection import LivenessCheck, failure
 from consensus_opt.backends.mpi.runtime import EXITS, MPI, check_running, check_thread, is_gpu_aware
-from consensus_opt.transports import Pending
+from consensus_opt.transports import Pending, all_reduce_bytes
 from consensus_opt.transports.point_to_point import Message
 from consensus_opt.transports.transport import Then
 
@@ -148,6 +148,7 @@ class MPITransport(BackendTransport):
             scratch = stack.enter_context(self.scratch(values))
             scratch.copy_(values)
             source = scratch.numpy()
+        self._count(all_reduce_bytes(values, self.size))
         request = self._comm.Iallreduce(source, values.numpy())
         messages = _Messages(self, [request], peers=[None], buffers=[source, values])
         return Then(messages, stack.close)
@@ -170,6 +171,7 @@ class MPITransport(BackendTransport):
         A large message waits for its receiver's acknowledgement. If a late rank received first,
         its own message would be acknowledged behind all of the peer's data, on the same connection.
         """
+        self._count(sum(data.nbytes for _, data in sends))
         sent = [self._comm.Isend(_buffer(data), peer, tag) for peer, data in sends]
         received = [self._comm.Irecv(_buffer(target), peer, tag) for peer, target in receives]
         return _Messages(self, received + sent, [peer for peer, _ in (*receives, *sends)])
@@ -180,6 +182,7 @@ class MPITransport(BackendTransport):
         data = flat.view(torch.uint8)
         host = HostStaging([data] if source == self.rank else [], [data], self._needs_host)
         EXITS.count(self.job_ranks)
+        self._count_broadcast(flat, source)
         self.complete([self._comm.Ibcast([host[data].numpy(), MPI.BYTE], source)])
         host.copy_back()
 
@@ -187,6 +190,7 @@ class MPITransport(BackendTransport):
         check_thread()
         send, receive = ([t.view(torch.uint8).numpy(), MPI.BYTE] for t in (values, out))
         EXITS.count(self.job_ranks)
+        self._count((self.size - 1) * values.nbytes)
         return _Messages(self, [self._comm.Iallgather(send, receive)], [None])
 
     def complete(self, requests: list[MPI.Request], peers: Sequence[int | None] = (None,)) -> None:

@@ -53,6 +53,11 @@ class Run:
         return self.method == "quantized_gradients"
 
     @property
+    def is_auto(self) -> bool:
+        """Whether ``auto()`` has chosen the method."""
+        return any(self.rounds["decision"])
+
+    @property
     def changes(self) -> Table:
         """The rounds with another number of workers than the one before."""
         changes: Table = self.rounds[1:][np.abs(np.diff(self.rounds["workers"])) > 0]

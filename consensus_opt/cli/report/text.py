@@ -35,15 +35,14 @@ def report(run: Run, notes: list[str]) -> str:
     latest = run.of_last_method()
     found = [*distance.findings(latest), traffic.finding(run), *waiting.findings(latest)]
     notes = [*_method_changes(run), *notes]
-    advice = [each.advice for each in found if each.advice] or ["These figures suggest no change."]
+    open_to_user = [each for each in found if not (run.is_auto and each.topic == "Distance")]
+    advice = [each.advice for each in open_to_user if each.advice]
     decisions = [("Decision", str(line)) for line in run.rounds["decision"] if line]
-    if decisions:
-        advice = ["auto() chooses the method. Where accuracy makes the job wait, its line says so."]
     blocks = [
         [("Run", _summary(run)), *(("Note", note) for note in (*notes, *run.notes, *_gaps(run)))],
         decisions,
         [(each.topic, each.text) for each in found],
-        [("Change", each) for each in advice],
+        [("Change", each) for each in advice or ["These figures suggest no change."]],
     ]
     return "\n\n".join("\n".join(_paragraph(*each) for each in block) for block in blocks if block)
 
@@ -75,7 +74,7 @@ def _summary(run: Run) -> str:
 
 def _method_changes(run: Run) -> Iterator[str]:
     changes = run.method_changes
-    if len(changes) and any(run.rounds["decision"]):
+    if len(changes) and run.is_auto:
         yield "The bytes below are those of the whole run, and all else is of its last method."
     elif len(changes):
         each = [f"to {change['new_method']} by step {change['step']:,.0f}" for change in changes]

@@ -26,22 +26,11 @@ def finding(run: Run) -> Finding:
     if ddp > 0:
         text += f", {percent(sent / ddp)} of the {scaled(ddp, 'B')} that DDP would have sent"
     averaged = np.nansum(rounds["gradient_bytes"])
-    starts = len(np.unique(rounds["started"]))
-    if 0 < averaged <= starts * rounds["ddp_step_bytes"].max():
-        text += (
-            f". That includes {scaled(averaged, 'B')} of gradients that were averaged once per "
-            "start, which is normal under consensus-opt run"
-        )
-    elif averaged:
+    in_first_steps = len(np.unique(rounds["started"])) * rounds["ddp_step_bytes"].max()
+    if averaged > in_first_steps:
         text += (
             f". That includes {scaled(averaged, 'B')} of gradients that were the same on all "
             "workers: remove the all-reduce that the script still makes, or give each rank its own "
             "batches"
         )
-    if (most := rounds["exchanges"].max()) > 1:
-        mean = rounds["exchanges"].mean()
-        text += f". A round made {mean:.3g} exchanges on average, and at most {most:,.0f}"
-    sizes = [table["bytes_sent"].sum() for table in run.ranks.values() if len(table) == len(rounds)]
-    if sizes and max(sizes) > 1.5 * min(sizes):
-        text += f". The ranks sent from {scaled(min(sizes), 'B')} to {scaled(max(sizes), 'B')}"
-    return Finding("Bytes", f"{text}.")
+    return Finding("Bytes", f"{text}. The log's summary also counts what is sent between rounds.")

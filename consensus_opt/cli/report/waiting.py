@@ -13,27 +13,18 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from consensus_opt.cli.report import distance
 from consensus_opt.cli.report.files import Table
 from consensus_opt.cli.report.run import Run, steps_of
 from consensus_opt.cli.report.words import Finding, percent
 from consensus_opt.cli.units import scaled
-from consensus_opt.rounds.monitoring.diagnostics import NOISE, SLOW
+from consensus_opt.rounds.monitoring._wording import LINK_REMEDY
+from consensus_opt.rounds.monitoring.stragglers import NOISE, SLOW, name_worker
 
 _MUCH = 0.1
 """The share of the time from which waiting calls for a change."""
-_COSTLY = 0.3
-"""The same for the rounds' own computation."""
 _OFTEN, _ENOUGH, _MOSTLY = 0.2, 5, 0.7
 """Steps are uneven in this share of the rounds, at least so many; a straggler has most of them."""
 _AMONG_NEIGHBOURS = "gossip_sgd", "consensus_control"
-_ENOUGH_STEPS = 100
-"""A shorter run gets no advice on its tolerance: its first steps send the most."""
-_OUTLASTS = (
-    "Rounds outlast the steps that hide them. If the link's round trip is about a step or longer, "
-    "take larger batches or accumulate gradients; or set round_trip, which raises the loss."
-)
-_LOSS = "Compare the loss afterwards."
 
 
 class Straggler(NamedTuple):
@@ -73,10 +64,7 @@ def straggler(run: Run) -> Straggler | None:
         return None
     workers, counts = np.unique(uneven["slowest_rank"], return_counts=True)
     worker = int(workers[counts.argmax()])
-    size = uneven["ranks_per_worker"][-1]
-    name = f"rank {worker}" if size == 1 else f"worker {worker}"
-    if size > 1:
-        name += f" (ranks {worker * size:.0f} to {(worker + 1) * size - 1:.0f})"
+    name = name_worker(worker, uneven["ranks_per_worker"][-1])
     return Straggler(worker, name, uneven, len(uneven) / len(timed), counts.max() / len(uneven))
 
 
@@ -96,35 +84,14 @@ def findings(run: Run) -> list[Finding]:
     text = _extremes(shares, percent, "of the time")
     advice = ""
     if (share := _for_exchanges(run, slow)) >= _MUCH and len(run.rounds) >= _ENOUGH:
-        advice = f"Waiting for exchanges takes {percent(share)} of the time. {_remedy(run, share)}"
+        remedy = "" if run.is_auto else "auto() fits the method to the link, and "
+        advice = f"Waiting for exchanges takes {percent(share)} of the time; {remedy}{LINK_REMEDY}."
         if not _sees_all(run):
             advice = (
                 "Record and give the files of all ranks. Gossip compares only neighbours, so these "
                 "files cannot tell a slow link from a straggler further away."
             )
-    return [*_overhead(run), Finding("Waiting", text, advice), _stragglers(run, slow)]
-
-
-def _overhead(run: Run) -> list[Finding]:
-    """Return the time of a step that is neither training nor waiting, if it is much."""
-    (idle, seconds) = times(run.rounds)
-    steps = steps_of(run.rounds)
-    is_known = (seconds * steps * run.rounds["slowest_step"]) > 0
-    if is_known.sum() < _ENOUGH:
-        return []
-    total, waited = (each[is_known] / steps[is_known] for each in (seconds, idle))
-    rest = np.median(total - waited - run.rounds["slowest_step"][is_known])
-    if (share := rest / np.median(total)) < _MUCH:
-        return []
-    text = (
-        f"A step took {scaled(np.median(total), 's')}. Of that, {scaled(rest, 's')} went into "
-        "the rounds' own computation, such as compressing and averaging."
-    )
-    advice = (
-        f"The rounds' computation takes {percent(share)} of a step. It depends on the model's "
-        "size and not on the batch, so use larger batches or gradient accumulation."
-    )
-    return [Finding("Overhead", text, advice if share >= _COSTLY else "")]
+    return [Finding("Waiting", text, advice), _stragglers(run, slow)]
 
 
 def _extremes(waits: dict[str, float], show: Callable[[float], str], unit: str) -> str:
@@ -184,46 +151,7 @@ def _for_exchanges(run: Run, slow: Straggler | None) -> float:
     return min(1.0, float(np.median(shares)))
 
 
-def _remedy(run: Run, share: float) -> str:
-    rounds = run.rounds
-    method = run.method
-    idle, seconds = times(rounds)
-    is_blocking = idle[rounds["is_awaited"] > 0].sum() > idle.sum() / 2
-    if len(distance.held_back(rounds)):
-        others = "a faster link" + " or a lower learning rate" * (method != "controlled_streaming")
-        return f"A higher limit would add to that; {others} would not."
-    if method == "controlled_streaming":
-        return _for_streaming(run, is_blocking)
-    if method in ("streaming", "dsgd_ac") or run.is_quantized:
-        return f"Try controlled_streaming(), which sends one bit per parameter. {_LOSS}"
-    longer = "min_period=" if method == "quadratic_sync" else "period="
-    if not is_blocking:
-        return f"Rounds outlast the steps that hide them. Raise {longer} to send less. {_LOSS}"
-    steps = steps_of(rounds)
-    period = np.median(steps)
-    delay = math.ceil(period * share * seconds.sum() / max(seconds.sum() - idle.sum(), 1e-9))
-    if delay > steps[-1]:
-        return f"Raise {longer}: a round takes longer than the steps between two rounds. {_LOSS}"
-    hide = "overlap=True" if delay <= 1 else f"delay={delay}"
-    return f"Pass {hide} to {method}(), so that rounds run while the next steps compute. {_LOSS}"
-
-
-def _for_streaming(run: Run, is_blocking: bool) -> str:
-    """Records name neither the optimizer nor the method's arguments, so this covers all of them."""
-    cause = "Steps wait for their round." if is_blocking else _OUTLASTS
-    if not (run.rounds["target"] > 0).any():
-        return f"{cause} To send less, lower share=. {_LOSS}"
-    if run.last_step - run.rounds["step"][0] + 1 < _ENOUGH_STEPS:
-        return f"{cause} The run is too short to tell more: its first steps send the most."
-    return (
-        f"{cause} auto() tries the settings that send less and keep the loss. To send still less, "
-        f"raise tolerance=, or target= if you pass that. {_LOSS}"
-    )
-
-
 def _stragglers(run: Run, slow: Straggler | None) -> Finding:
-    if run.is_quantized:
-        return Finding("Straggler", "As under DDP, the slowest rank is the one that waits least.")
     if slow is None:
         timed = _timed(_recent(run.rounds, run))
         if len(timed) < _ENOUGH:

@@ -18,6 +18,7 @@ from torch import Tensor
 from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer
 from consensus_opt.integrations.deepspeed._replica import Replica
 from consensus_opt.patching import origin_of, patched, require
+from consensus_opt.rounds.monitoring.curves import curves_of
 from consensus_opt.transports.tensors import checksum
 
 INSIDE_REPLICA = (
@@ -116,6 +117,18 @@ def report_losses(engine: Any, consensus: EngineOptimizer) -> None:
         return backward(loss, *args, **kwargs)
 
     engine.backward = reporting
+
+
+def write_curves(engine: Any, consensus: EngineOptimizer) -> None:
+    """Give our curves to the engine's monitor after each round, over the samples as its own."""
+    monitor = consensus.workers.monitor
+
+    def write(_: object) -> None:
+        curves = curves_of(monitor.log).items()
+        engine.monitor.write_events([(*each, engine.global_samples) for each in curves])
+
+    if engine.monitor.enabled:
+        monitor.sinks = [*monitor.sinks, write]
 
 
 def scale_loss(engine: Any) -> None:

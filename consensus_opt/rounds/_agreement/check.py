@@ -127,6 +127,7 @@ class Check:
             lr=lr,
             sample=diagnostics.changed(parameters.x.rows) if is_watched else 0,
             step_time=context.timer.seconds if is_step else 0.0,
+            busy_time=context.timer.busy if is_step else 0.0,
             is_launch=is_launch or is_ahead,
             is_ahead=is_ahead,
             notes=diagnostics.notes[1],
@@ -316,9 +317,8 @@ class Check:
     def _monitor(self, headers: dict[int, Header]) -> None:
         context = self._context
         if self.call is Call.STEP and not context.transport.batch:
-            timer = context.timer
-            timer.of_workers = {m: each.step_time for m, each in headers.items() if each.step_time}
-            context.diagnostics.compare(context.transport.rank, self.own, headers, timer)
+            context.timer.of_workers = {m: h.busy_time for m, h in headers.items() if h.busy_time}
+            context.diagnostics.compare(context.transport.rank, self.own, headers)
         elif self.call not in (Call.START, *FILE_CALLS):
             context.diagnostics.check_steps(self.own, headers, context.engine)
 

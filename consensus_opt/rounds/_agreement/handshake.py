@@ -64,6 +64,7 @@ class Header(NamedTuple):
         extra: Hash of what the call sends beside the parameters.
         sample: Checksum of some values of parameters or gradients, for the diagnostics.
         step_time: Seconds that a step took this rank, without waiting.
+        busy_time: The same without the script's collective calls.
         not_finite: What ``finite.count`` says of the parameters; 0 if all are finite.
         replica: Hash of what must be identical on the ranks of one worker.
         is_ahead: Whether the rank has sent the round's payload without waiting for the headers.
@@ -86,6 +87,7 @@ class Header(NamedTuple):
     extra: int = 0
     sample: int = 0
     step_time: float = 0.0
+    busy_time: float = 0.0
     not_finite: int = 0
     replica: int = 0
     is_ahead: bool = False

@@ -34,7 +34,6 @@ from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.engine import has_second_moment
 from consensus_opt.rounds.extensions.extension import Extension, Step, sample_gradients
 from consensus_opt.rounds.extensions.linearity import Linearity
-from consensus_opt.rounds.monitoring._rescaled import listed
 from consensus_opt.rounds.monitoring.risks import Risk
 from consensus_opt.rounds.state import Changes, State
 from consensus_opt.rounds.streaming import parts
@@ -85,28 +84,29 @@ class Translation(Extension):
         return {"normalizes": state.normalizes}
 
     def log_changes(self, context: Context, state: State) -> None:
-        """Note what this step has rescaled, and name each setting when it first changes."""
+        """Name each setting when it first changes."""
         factors = self._factors
         if factors is None or not context.is_rank_0:
             return
         optimizer = context.engine.base_optimizer
-        rescaled = context.diagnostics.rescaled
-        earlier = rescaled.changes()
-        groups = optimizer.param_groups
-        if context.engine.lr():
-            rescaled.rate = max(rescaled.rate, factors.rate)
-        if factors.shortfall > rescaled.decay and any(_has_decay(optimizer, g) for g in groups):
-            rescaled.decay = factors.shortfall
+        named = context.diagnostics.rescaled
+        changes = {}
+        if context.engine.lr() and f"{factors.rate:.3g}" != "1":
+            changes["lr"] = f"multiplied the learning rate by {factors.rate:.3g}"
+        has_decay = any(_has_decay(optimizer, group) for group in optimizer.param_groups)
+        if has_decay and f"{factors.shortfall:.3g}" != "1":
+            changes["weight_decay"] = f"divided the weight decay by {factors.shortfall:.3g}"
         if self._noted is None or self._noted.max_alpha != factors.max_alpha:  # it may be a sync
-            rescaled.raised |= _raised_settings(optimizer, context.transport.size, factors)
+            changes |= _raised_settings(optimizer, context.transport.size, factors)
         self._noted = factors
-        if new := [text for name, text in rescaled.changes().items() if name not in earlier]:
+        if new := [text for name, text in changes.items() if name not in named]:
+            named.update(changes)
             LOG.log(
                 context.diagnostics.routine_level,
                 "consensus_opt: In step %d, rescaling %s. Later steps may differ; %s's "
                 "param_groups keep your values, and %s turns this off.",
                 state.clock + (not context.method.mix_first),
-                listed(new),
+                " and ".join(new),
                 type(optimizer).__name__,
                 context.spell("translate", False),
             )
@@ -201,10 +201,8 @@ def _has_decay(optimizer: Any, group: dict[str, Any]) -> bool:
     return _decouples_decay(optimizer, group) and (isinstance(decay, Tensor) or bool(decay))
 
 
-def _raised_settings(
-    optimizer: Any, workers: int, factors: Factors
-) -> dict[str, tuple[float, float]]:
-    """Return the given and the used value of ``beta2`` and ``alpha``, where the two differ."""
+def _raised_settings(optimizer: Any, workers: int, factors: Factors) -> dict[str, str]:
+    """Return a phrase for ``beta2`` and ``alpha``, where another value than the given is used."""
     found = []
     for group in optimizer.param_groups:
         new = _settings(optimizer, group, workers, factors)
@@ -212,7 +210,9 @@ def _raised_settings(
             found.append(("beta2", float(group["betas"][1]), float(new["betas"][1])))
         if "alpha" in new:
             found.append(("alpha", float(group["alpha"]), float(new["alpha"])))
-    return {name: (given, used) for name, given, used in found if used != given}
+    return {
+        name: f"raised {name} from {old:.4g} to {to:.4g}" for name, old, to in found if to != old
+    }
 
 
 def _raised(decay: float | Tensor, workers: int, cap: float) -> float | Tensor:

@@ -22,6 +22,7 @@ class JobDescription(NamedTuple):
         rank: The number of this process, counted worker by worker; None for stacked workers.
         is_rank_0: Whether this is the first rank of the first worker.
         total_steps: The length of training, if it is known.
+        own_ranks: The ranks of the job that make up this worker, if there are several.
     """
 
     method: Method
@@ -32,6 +33,7 @@ class JobDescription(NamedTuple):
     rank: int | None
     is_rank_0: bool
     total_steps: int | None
+    own_ranks: frozenset[int] = frozenset()
 
     @classmethod
     def of(
@@ -43,6 +45,7 @@ class JobDescription(NamedTuple):
         rank = 0
         for level in across, *inside, shards:
             rank = rank * level.size + level.rank
+        own = (getattr(level, "job_ranks", ())[: level.size] for level in (*inside, shards))
         return cls(
             method=method,
             backend=across.backend or type(across).__name__,
@@ -52,6 +55,7 @@ class JobDescription(NamedTuple):
             rank=None if transport.batch else rank,
             is_rank_0=rank == 0,
             total_steps=total_steps,
+            own_ranks=frozenset().union(*own),
         )
 
 

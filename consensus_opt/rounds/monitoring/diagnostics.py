@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from statistics import median
 from typing import Any
 
 import torch
@@ -16,19 +15,13 @@ from consensus_opt.methods.force import Force
 from consensus_opt.rounds._agreement.handshake import Header, fingerprint
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.monitoring._data_skew import GradientSketch
-from consensus_opt.rounds.monitoring._rescaled import Rescaled
 from consensus_opt.rounds.monitoring.frozen import FrozenWeights
 from consensus_opt.rounds.monitoring.gradient_sample import GradientSample
 from consensus_opt.rounds.monitoring.risks import Risk
-from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports.tensors import checksum
 
-SLOW = 1.3
-"""A rank is a straggler if its step time exceeds the median by this factor."""
 PATIENCE = 10
-"""Consecutive slow rounds, or rebuilt references, before the warning."""
-NOISE = 0.005
-"""Seconds of jitter that are ignored."""
+"""Rebuilt references before the warning."""
 _GOOD_RADIUS, _MAX_RADIUS = 1 / 5, 1 / 3
 """DPPF's radius over the parameters' norm: 0.2 was among the best, and 0.4 was worse."""
 _PLATEAU = 5
@@ -56,7 +49,7 @@ class Diagnostics:
         notes: What :meth:`note` has got for the next header: warnings and a checksum.
         request: What the next header has in its field of that name.
         examined: The names of the parameters that no round averages, and that have changed.
-        rescaled: How the optimizer's settings have been changed so far.
+        rescaled: The optimizer's settings whose change the log has named.
         routine_level: The level of the lines that each optimizer with these settings would log.
     """
 
@@ -71,9 +64,8 @@ class Diagnostics:
         self.notes: tuple[dict[str, str], int] = {}, 0
         self.request = 0
         self.examined: set[str] = set()
-        self.rescaled = Rescaled()
+        self.rescaled: set[str] = set()
         self._warned: set[str] = set()
-        self._slow = SlowRanks()
         self._last_lr = 0.0
         self._equal_sample: int | None = None
         self._rounds_at_peak = self._rebuilds = 0
@@ -87,9 +79,7 @@ class Diagnostics:
         now = sample(rows)
         return 0 if now == self.watched else now
 
-    def compare(
-        self, rank: int, own: Header, headers: Mapping[int, Header], timer: StepTimer
-    ) -> None:
+    def compare(self, rank: int, own: Header, headers: Mapping[int, Header]) -> None:
         """Compare this rank's header with those of others, by rank."""
         peers = {
             m: other
@@ -98,9 +88,6 @@ class Diagnostics:
         }
         if not peers:
             return
-        others_wait = timer.given is None and timer.of_workers
-        if rank == 0 and others_wait and (text := self._slow.find(timer.of_workers)):
-            warn(text, stacklevel=2)
         self._compare_samples(rank, own, peers)
         if any(other.notes != own.notes for other in peers.values()):
             for what, text in self.notes[0].items():
@@ -181,27 +168,6 @@ class Diagnostics:
         if what not in self._warned:
             self._warned.add(what)
             warn(text, stacklevel=3)
-
-
-class SlowRanks:
-    """Finds stragglers: counts for how many rounds each rank has been slow."""
-
-    def __init__(self) -> None:
-        self._rounds: dict[int, int] = {}
-
-    def find(self, step_times: Mapping[int, float]) -> str:
-        """Return a warning about a rank that stays slow, once; else an empty text."""
-        usual = median(step_times.values())
-        for rank, seconds in step_times.items():
-            slow = seconds > SLOW * usual + NOISE and len(step_times) > 1
-            self._rounds[rank] = self._rounds.get(rank, 0) + 1 if slow else 0
-            if self._rounds[rank] == PATIENCE:
-                return (
-                    f"rank {rank} takes {seconds:.3g} s for a step, and the median rank "
-                    f"{usual:.3g} s: the others wait for it in each round. Look at its node "
-                    "(other jobs, clocks, disk), or at the size of its batches"
-                )
-        return ""
 
 
 @torch.no_grad()

@@ -25,6 +25,7 @@ from consensus_opt.rounds.monitoring._wording import LINK_REMEDY, is_link
 from consensus_opt.rounds.monitoring.own_saves import OwnSaves
 from consensus_opt.rounds.monitoring.risks import Risk, may_fall_back
 from consensus_opt.rounds.monitoring.run_log import RunLog
+from consensus_opt.rounds.monitoring.stragglers import with_step_times
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord, Sink, tell
 from consensus_opt.rounds.parameters import Named
 from consensus_opt.rounds.state import State
@@ -74,7 +75,6 @@ class Monitor:
     def start(self, context: Context, state: State) -> None:
         """Check the settings in the first step, and in the first one after a load."""
         self._norms = unaveraged.norms(context) if self.checks_unaveraged else Named()
-        self.log.rescaled = context.diagnostics.rescaled
         self._limited = state.steering.limited
         self.start_log(context, state)
         idle_settings.check_workers(context)
@@ -91,7 +91,6 @@ class Monitor:
             advice=advice,
             dense_bytes=context.gradient_bytes(x),
             is_resumed=state.rounds > 0,
-            total_steps_example=context.spell("total_steps", 10000),
         )
 
     def change_method(self, context: Context, state: State) -> None:
@@ -112,6 +111,7 @@ class Monitor:
             idle_seconds,
             dense_bytes=context.gradient_bytes(x),
             are_averaged=context.diagnostics.are_averaged,
+            is_by_time=context.timer.given is not None,
         )
 
     def after_update(self, context: Context, state: State) -> None:
@@ -253,8 +253,8 @@ def _record(flight: Flight, state: State, waited: float, limit: str | None) -> R
     context = flight.context
     plan = flight.plan
     step_times = context.timer.of_workers
-    if step_times and context.timer.seconds:  # under gossip they are only the neighbours'
-        step_times = {context.transport.rank: context.timer.seconds} | step_times
+    if step_times and context.timer.busy:  # under gossip they are only the neighbours'
+        step_times = {context.transport.rank: context.timer.busy} | step_times
     distance, source = _distance(flight)
     radius = None
     pushed = plan.strength < plan.pull and plan.measured is not None
@@ -265,7 +265,7 @@ def _record(flight: Flight, state: State, waited: float, limit: str | None) -> R
         radius = plan.measured.reading.radius
     link = state.steering.link
     knows_link = context.times_link and link.is_known
-    return RoundRecord(
+    record = RoundRecord(
         step=max(plan.clock, state.clock),
         round=state.rounds,
         exchanges=plan.outcome.exchanges,
@@ -278,9 +278,6 @@ def _record(flight: Flight, state: State, waited: float, limit: str | None) -> R
         pushed=pushed,
         bytes_sent=flight.bytes_sent,
         wait_seconds=waited,
-        fastest_step=min(step_times.values(), default=None),
-        slowest_step=max(step_times.values(), default=None),
-        slowest_rank=max(step_times, key=step_times.__getitem__, default=None),
         due_step=plan.clock,
         share=plan.part.size / plan.part.total,
         is_awaited=plan.part.is_awaited or not (context.method.overlap or context.method.delay),
@@ -290,3 +287,4 @@ def _record(flight: Flight, state: State, waited: float, limit: str | None) -> R
         bandwidth=link.bandwidth if knows_link else None,
         round_trip=link.round_trip if knows_link else None,
     )
+    return with_step_times(record, step_times)

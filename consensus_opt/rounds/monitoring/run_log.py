@@ -1,4 +1,4 @@
-"""The start line and the summary that rank 0 logs; they need no communication.
+"""The start line, the progress and the summary that rank 0 logs; they need no communication.
 
 The log takes plain values, so that it serves a DDP hook as well as an optimizer.
 """
@@ -6,20 +6,25 @@ The log takes plain values, so that it serves a DDP hook as well as an optimizer
 from __future__ import annotations
 
 import logging
+import math
 import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import NamedTuple
+from weakref import WeakSet
 
 from torch import Tensor
 
 from consensus_opt._log import LOG as LOG
+from consensus_opt.backends import traffic
+from consensus_opt.methods import Method
 from consensus_opt.rounds.monitoring import gradient_sample
 from consensus_opt.rounds.monitoring._job import JobDescription
-from consensus_opt.rounds.monitoring._rescaled import Rescaled
-from consensus_opt.rounds.monitoring._wording import Summary, named, start_line
+from consensus_opt.rounds.monitoring._wording import announced, named, start_line
+from consensus_opt.rounds.monitoring.stragglers import Stragglers
+from consensus_opt.rounds.monitoring.summary import Summary
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord
 
 ADVICE = (
@@ -29,6 +34,9 @@ ADVICE = (
 _SPARSE_INTERVAL = 16
 _JUDGED_ROUNDS = 100
 """The summary judges the distance by this many rounds, because that of one round is noisy."""
+_FIRST_PROGRESS, _PROGRESS_INTERVAL = 60.0, 3600.0
+"""The seconds until the first line of progress. They double, up to the interval."""
+_NOT_STARTED = JobDescription(Method(), "", 0, 1, 1, None, False, None)
 _CAUSES = (
     "The usual causes are a checkpoint that only some ranks have loaded, a learning rate or "
     "optimizer state that differs between ranks (also after join()), a step that only some ranks "
@@ -45,6 +53,15 @@ class Difference(NamedTuple):
     text: str
 
 
+_LOGS: WeakSet[RunLog] = WeakSet()
+
+
+def latest_logs(count: int) -> list[RunLog]:
+    """Return the logs that have taken the latest steps, in the order in which they began."""
+    by_last_step = sorted(_LOGS, key=lambda log: log._last_step, reverse=True)
+    return sorted(by_last_step[:count], key=lambda log: log._began)
+
+
 class RunLog:
     """Totals of this process since its first step. It outlives the optimizer, and holds no tensor.
 
@@ -52,7 +69,8 @@ class RunLog:
     comparison of identical workers that is in flight, so that the summary can still report it.
     ``missing_mean`` returns the final warning if the script has not got the mean model.
     ``consensus-opt run`` sets it, because its user cannot follow the usual advice.
-    It also sets ``is_muted``, which holds back the start line and the summary.
+    It also sets ``is_muted``, which holds back the start line and the summary, and ``saved_model``,
+    which returns the summary's sentence on that model.
     """
 
     _mean_formed_at = 0.0
@@ -62,41 +80,38 @@ class RunLog:
         # The job.
         self.start_note = ""  # what consensus-opt run adds to the start line
         self.is_muted = False
+        self.has_curves = False  # whether a trainer logs the figures
+        self.bandwidth: float | None = None  # of a worker, in the latest probe of its link
         self._trainer = ""
-        self._total_steps_example = ""
-        self._workers = 0
-        self._ranks_per_node = 1
+        self._job = _NOT_STARTED
         self._is_rank_0 = False
         self._is_resumed = False
-        self._are_identical = False
-        self._gradient_bits: int | None = None
-        self._mixes_first = False
-        self._awaits_push = False
         # Changes of its method.
-        self.change_bytes = 0  # of the averages that have made the workers identical
+        self.methods: dict[str, int] = {}  # 1 for the present one, and 0 for earlier ones
         self.reason_for_change = ""  # if the next change is a fall back
-        self._changes = 0
         self._changed_at = 0.0
         self._new_method: str | None = None  # for the next record
         self._decision: str | None = None  # the same
-        self._choices: list[str] = []  # of auto(), each with its step
         # Its progress.
-        self._first_clock = 0
         self._clock = 0
         self._steps = 0
         self._rounds = 0
-        self._exchanges = 0
+        self._recorded_steps = 0
         self._finished_at = 0
         self._last: RoundRecord | None = None
         self._measured: RoundRecord | None = None  # the last record with an estimated distance
         self._over_target: deque[float] = deque(maxlen=_JUDGED_ROUNDS)  # distance / target
-        self.rescaled = Rescaled()
+        self._stragglers = Stragglers()
         self.unread_checks: set[Callable[[], Difference | None]] = set()
         self._difference: Difference | None = None  # the first one
         self.missing_mean: Callable[[], str] | None = None
+        self.saved_model: Callable[[], str] = str
         self.mean_advice = ADVICE  # how the user gets the mean model
         # Bytes.
         self.bytes_sent = 0
+        self.fetched_bytes = 0  # of the other workers' weights, for their mean
+        self._link_bytes = 0  # all that the worker has sent up to the last step
+        self._final_bytes = 0  # and since then
         self._ddp_bytes = 0
         self._ddp_step_bytes = 0
         self._sparse = 0  # of this process's sparse gradients
@@ -107,16 +122,15 @@ class RunLog:
         self._recorded_gradient_bytes = 0
         self._local_ddp_bytes = 0  # DDP's bytes in the steps whose gradients were seen to differ
         # What only consensus-opt run counts.
-        self.final_average_bytes = 0
         self._ddp_gradient_bytes = 0
-        self._ddp_first_step_bytes = 0  # the part of these that was sent before the first update
-        self._ddp_broadcast_bytes = 0
         # Times.
         self._started = 0.0  # by the wall clock; the others are by the monotonic one
         self._began = 0.0
         self._last_step = 0.0
         self._recorded_at = 0.0
         self._waited = 0.0
+        self._computed = 0.0
+        self._next_progress = math.inf
 
     def start(
         self,
@@ -127,7 +141,6 @@ class RunLog:
         advice: str = "",
         dense_bytes: int = 0,
         is_resumed: bool = False,
-        total_steps_example: str = "",
     ) -> None:
         """Print the start line, once.
 
@@ -139,7 +152,6 @@ class RunLog:
             dense_bytes: The size of this process's gradients, if all were dense. It is needed only
                 if the records have no ``ddp_step_bytes``.
             is_resumed: Whether there were rounds before this start.
-            total_steps_example: How the user sets ``total_steps``, for the warning of DPPF.
         """
         self._update_sizes(job, dense_bytes)
         if self._began:
@@ -147,20 +159,18 @@ class RunLog:
         self._began = time.monotonic()
         self._started = time.time()
         self._recorded_at = self._began
-        self._first_clock = clock
+        self._next_progress = _FIRST_PROGRESS
+        _LOGS.add(self)
         self._is_resumed = is_resumed
         self._follow(job)
-        self._total_steps_example = total_steps_example
         self._trainer = trainer
         sentences = [start_line(job), self.start_note, advice]
         if not self.is_muted:
             self._print(logging.INFO, " ".join(filter(None, sentences)))
 
     def _follow(self, job: JobDescription) -> None:
-        self._awaits_push = job.method.pushes and job.total_steps is None
-        self._mixes_first = job.method.mix_first
-        self._are_identical = job.method.keeps_workers_identical
-        self._gradient_bits = job.method.gradient_bits
+        self._job = job
+        self.methods = dict.fromkeys(self.methods, 0) | {job.method.name: 1}
 
     def change_method(self, job: JobDescription, clock: int) -> None:
         """Keep the totals, and forget the old method's measurements; say so if training runs."""
@@ -168,7 +178,6 @@ class RunLog:
         if not self._began:
             return
         self._follow(job)
-        self._changes += 1
         self._changed_at = time.monotonic()
         self._is_resumed = True
         self._last = None
@@ -182,12 +191,10 @@ class RunLog:
             text = f"After step {clock}, training goes on with {self._new_method}{because}."
             self._print(logging.WARNING if because else logging.INFO, text)
 
-    def note_decision(self, line: str, choice: str = "") -> None:
-        """Print a line of ``auto()``; the next record gets it, and the summary the ``choice``."""
+    def note_decision(self, line: str) -> None:
+        """Print a line of ``auto()``, which the next record gets too."""
         self._print(logging.INFO, line)
         self._decision = line
-        if choice:
-            self._choices.append(choice)
 
     @property
     def waited(self) -> float:
@@ -211,8 +218,7 @@ class RunLog:
     def _update_sizes(self, job: JobDescription, dense_bytes: int) -> None:
         """Update the number of workers, and the bytes that DDP would send in a step."""
         n = job.workers
-        self._workers = n
-        self._ranks_per_node = job.ranks_per_node
+        self._job = job
         self.set_rank(job)
         dense = dense_bytes - self._sparse_as_dense
         self._ddp_step_bytes = (n - 1) * (2 * dense + n * self._sparse) // (n * job.ranks_per_node)
@@ -226,25 +232,28 @@ class RunLog:
             self._sparse_as_dense = sum(p.nbytes for p in found)
 
     def count_step(self, clock: int) -> None:
-        """Count a step, and the bytes that DDP would have sent in it."""
+        """Count a step, its bytes and those that DDP would have sent; rarely, print the totals."""
         self._steps += 1
         self._clock = clock
         self._last_step = time.monotonic()
         self._ddp_bytes += self._ddp_step_bytes
         if self._are_averaged:
             self._gradient_bytes += self._ddp_step_bytes
+        self._link_bytes += self._final_bytes + self._take_traffic()
+        self._final_bytes = 0
+        seconds = self._last_step - self._began
+        if seconds >= self._next_progress and not (self.has_curves or self.is_muted):
+            self._next_progress = seconds + min(seconds, _PROGRESS_INTERVAL)
+            self._print_progress(logging.INFO)
 
-    def count_ddp(self, gradient_bytes: int, broadcast_bytes: int) -> None:
-        """Count what DDP itself has sent between the workers."""
+    def count_ddp(self, gradient_bytes: int) -> None:
+        """Count the gradients that DDP itself has sent between the workers."""
         self._ddp_gradient_bytes += gradient_bytes
-        self._ddp_broadcast_bytes += broadcast_bytes
-        if not self._steps:
-            self._ddp_first_step_bytes += gradient_bytes
 
     @property
     def _averaged_bytes(self) -> int:
         """The bytes of averaged gradients; those that were inferred include the counted ones."""
-        counted = self._ddp_gradient_bytes // self._ranks_per_node  # a ring leaves each node once
+        counted = self._ddp_gradient_bytes // self._job.ranks_per_node  # a ring leaves a node once
         return max(self._gradient_bytes, counted)
 
     def _count_gradients(self, are_averaged: bool | None) -> int:
@@ -271,11 +280,13 @@ class RunLog:
         *,
         dense_bytes: int = 0,
         are_averaged: bool | None = None,
+        is_by_time: bool = False,
     ) -> RoundRecord:
         """Count a round, and return its record with the job's facts, the times and DDP's bytes.
 
         ``dense_bytes`` is as for :meth:`start`. ``are_averaged`` tells whether the script was seen
-        to average its gradients itself, and is None if that is unknown.
+        to average its gradients itself, and is None if that is unknown. In a loop by time, nobody
+        waits for a slow worker.
         """
         counted = self._ddp_step_bytes
         self._update_sizes(job, dense_bytes)
@@ -284,8 +295,8 @@ class RunLog:
             self._ddp_step_bytes = record.ddp_step_bytes
             self._ddp_bytes += record.ddp_step_bytes - counted
         self._rounds += 1
-        self._exchanges += record.exchanges
         self.bytes_sent += record.bytes_sent
+        idle_seconds += record.idle_seconds or 0.0  # in the script's own calls
         self._waited += idle_seconds
         self._last = record
         self._last_step = time.monotonic()
@@ -293,7 +304,6 @@ class RunLog:
             self._measured = record
         if record.distance is not None and record.target:
             self._over_target.append(record.distance / record.target)
-        self._awaits_push &= not record.pushed
         record = replace(
             record,
             method=job.method.name,
@@ -312,25 +322,45 @@ class RunLog:
         )
         self._new_method = None
         self._decision = None
+        self._note_times(record, is_by_time)
         self._recorded_at = self._last_step
         return record
+
+    def _note_times(self, record: RoundRecord, is_by_time: bool) -> None:
+        steps = self._steps - self._recorded_steps
+        self._recorded_steps = self._steps
+        without_waits = max(0.0, (record.seconds or 0.0) - (record.idle_seconds or 0.0))
+        self._computed += steps * record.slowest_step if record.slowest_step else without_waits
+        if not is_by_time and (text := self._stragglers.add(record, steps)):
+            self._print(logging.WARNING, text)
+
+    def _take_traffic(self) -> int:
+        """Return the worker's bytes that no log has counted yet; stacked workers send none."""
+        job = self._job
+        return 0 if job.rank is None else traffic.take(job.own_ranks, job.ranks_per_worker)
 
     def figures(self) -> dict[str, float]:
         """Return what ``ConsensusOptimizer.summary`` describes."""
         seconds = self._last_step - self._began
+        if latest_logs(1) == [self]:
+            self._final_bytes += self._take_traffic()
+        # No backend sees the replays of a CUDA graph, or a transport of the user's own.
+        payload = (self.bytes_sent + self._averaged_bytes) * self._job.ranks_per_worker
         found: dict[str, float | None] = {
             "rounds": self._rounds,
             "bytes_sent": self.bytes_sent + self._averaged_bytes,
+            "link_bytes": max(payload, self._link_bytes + self._final_bytes),
             "gradient_bytes": self._averaged_bytes or None,
             "ddp_bytes": self._ddp_bytes,
             "wait_share": min(1.0, self._waited / seconds) if seconds > 0 else 0.0,
         }
         if self._measured is not None:
             found |= {"distance": self._measured.distance, "target": self._measured.target}
-        if self._last is not None and self._last.radius is not None:
-            found["push"] = self._last.push
-        if self._last is not None:
-            found["quantization_error"] = self._last.quantization_error
+        if (last := self._last) is not None:
+            found |= {"bits": last.bits, "quantization_error": last.quantization_error}
+            if last.radius is not None:
+                target = last.push / last.pull if last.pull else 0.0
+                found |= {"push": last.push, "radius": last.radius, "target_radius": target}
         if self._difference is not None:
             found["differed_at_step"] = self._difference.step
         return {name: value for name, value in found.items() if value is not None}
@@ -345,61 +375,80 @@ class RunLog:
         """Whether the method or an exact average in the last step has left the workers equal."""
         last = self._last
         is_exact = last is not None and (last.distance_source, last.step) == ("exact", self._clock)
-        return self._are_identical or (is_exact and not self._mixes_first)
+        method = self._job.method
+        return method.keeps_workers_identical or (is_exact and not method.mix_first)
 
     def note_mean_model(self) -> None:
         """Remember an evaluation, and log the summary so far."""
         RunLog._mean_formed_at = time.monotonic()
         if self._steps:
-            self._print(logging.DEBUG, f"Training is at step {self._clock}. {self._summary()}")
+            self._print_progress(logging.DEBUG)
 
     def finish(self) -> None:
-        """Print the final summary; warn if there was no round, no push or no mean model."""
+        """Print the final summary; warn if there was no round or no mean model."""
         for check in list(self.unread_checks):
             self.read_check(check)
         if self._steps == self._finished_at or self.is_muted:
             return
         self._finished_at = self._steps
-        ending = f"Training with {self._trainer} ended at step {self._clock}."
-        self._print(logging.INFO, f"{ending} {self._summary()}")
+        self._print_summary()
         has_crashed = hasattr(sys, "last_value") and not hasattr(sys, "ps1")
-        if self._workers > 1 and not has_crashed:
+        if self._job.workers > 1 and not has_crashed:
             for text in self._final_warnings():
                 self._print(logging.WARNING, text)
 
-    def _summary(self) -> str:
-        measured = self._measured
+    def _summary(self) -> Summary:
+        figures = self.figures()
+        bandwidth = self.bandwidth or (self._last and self._last.bandwidth) or None
+        seconds = self._last_step - self._began
         return Summary(
-            figures=self.figures(),
-            first_clock=self._first_clock,
-            exchanges=self._exchanges,
-            are_identical=self._are_identical and not self._changes,
-            gradient_bits=self._gradient_bits,
-            ddp_step_bytes=self._ddp_step_bytes,
-            first_step_bytes=self._ddp_first_step_bytes // self._ranks_per_node,
-            broadcast_bytes=self._ddp_broadcast_bytes,
-            final_average_bytes=self.final_average_bytes,
-            changes=self._changes,
-            change_bytes=self.change_bytes,
-            choices=tuple(self._choices),
-            measured_at=None if measured is None or measured is self._last else measured.step,
-            over_target=tuple(self._over_target),
-            limit=None if measured is None else measured.limit,
-            rescaled=self.rescaled,
-            difference="" if self._difference is None else self._difference.text,
-        ).text()
+            figures=figures,
+            steps=self._steps,
+            seconds=seconds + (self._final_bytes / bandwidth if bandwidth else 0.0),
+            computed=min(self._computed, seconds),
+            ddp_bytes=self._ddp_bytes * self._job.ranks_per_worker,
+            fetched_bytes=self.fetched_bytes,
+            bandwidth=bandwidth,
+            straggling=self._stragglers.cost,
+            over_target=self._over_target,
+            limit=None if self._measured is None else self._measured.limit,
+            is_auto=self._job.method.auto is not None,
+        )
+
+    def _print_progress(self, level: int) -> None:
+        summary = self._summary()
+        sentences = summary.time(), summary.link(), summary.measurement()
+        self._print(level, " ".join([f"Training is at step {self._clock}.", *sentences]).strip())
+
+    def _print_summary(self) -> None:
+        summary = self._summary()
+        ending = f"Training with {self._trainer} ended at step {self._clock}."
+        lines = (
+            f"{ending} Its method was {announced(self._job.method)}. {summary.measurement()}",
+            f"Time: {summary.time()}",
+            f"Link: {summary.link()}",
+            f"Model: {self._name_model()}",
+            f"Advice: {summary.advice()}",
+        )
+        self._print(logging.INFO, "\nconsensus_opt: ".join(map(str.strip, lines)))
+
+    def _name_model(self) -> str:
+        if self._difference is not None:
+            return f"The workers should be identical, and are not. {self._difference.text}"
+        if saved := self.saved_model():
+            return saved
+        if self.are_workers_equal:
+            return "All workers ended with the same model, so any of them may save it."
+        if self.has_formed_mean:
+            return "The workers' mean was formed; what was saved without it is one worker's model."
+        return "The workers' models differ, and what was saved is one of them."
 
     def _final_warnings(self) -> list[str]:
-        last, texts = self._last, []
-        if last is None and not self._is_resumed:
+        texts = []
+        if self._last is None and not self._is_resumed:
             texts.append(
                 f"no round came in {self._steps} steps, so each worker trained alone; choose a "
                 "shorter period"
-            )
-        elif last is not None and self._awaits_push:
-            texts.append(
-                "DPPF never pushed the workers apart; give the length of training, as in "
-                + self._total_steps_example
             )
         if self.missing_mean is not None:
             texts += filter(None, [self.missing_mean()])

@@ -28,7 +28,6 @@ from consensus_opt.integrations.ddp import local_gradients
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from consensus_opt.rounds._agreement.handshake import Header
 from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
-from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports import HierarchicalTransport, SoloTransport
 from tests.support.harness import run_ranks
 from tests.support.problems import average_by_hand, flat, loss_of, mlp, same, stacked, train
@@ -109,11 +108,9 @@ def test_the_watch_ends_on_a_rank_that_stands_still_while_others_move() -> None:
     diagnostics, rows = Diagnostics(), [torch.ones(3)]
     diagnostics.watch(rows)
     here = Header(fingerprint=1, call=1, clock=4, exchanges=0, lr=0.1)
-    diagnostics.compare(
-        0, here, {0: here, 1: here}, StepTimer()
-    )  # nobody has moved: go on watching
+    diagnostics.compare(0, here, {0: here, 1: here})  # nobody has moved: go on watching
     assert diagnostics.watched is not None
-    diagnostics.compare(0, here, {0: here, 1: here._replace(sample=7)}, StepTimer())
+    diagnostics.compare(0, here, {0: here, 1: here._replace(sample=7)})
     assert diagnostics.watched is None
 
 

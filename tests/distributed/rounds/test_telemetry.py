@@ -22,7 +22,6 @@ from consensus_opt import (
     gossip_sgd,
     local_sgd,
 )
-from consensus_opt.rounds.monitoring.diagnostics import SlowRanks
 from consensus_opt.rounds.monitoring.telemetry import Sink
 from tests.support.harness import run_ranks
 from tests.support.problems import mlp, random_rows, stacked, train
@@ -73,16 +72,6 @@ def test_records_tell_how_long_steps_take_the_fastest_and_the_slowest_rank() -> 
         assert record.slowest_step >= 0.04  # as long as rank 1 has slept
         times = "fastest_step", "slowest_step", "slowest_rank"
         assert all(getattr(record, name) == getattr(other, name) for name in times)
-
-
-def test_a_rank_that_stays_slow_is_named_once() -> None:
-    slow, usual = SlowRanks(), {0: 0.1, 1: 0.1, 2: 0.1}
-    assert [slow.find({**usual, 2: 0.2}) for _ in range(9)] == [""] * 9
-    assert slow.find(usual) == ""  # it was quick again
-    texts = [slow.find({**usual, 2: 0.2}) for _ in range(20)]
-    assert [number for number, text in enumerate(texts) if text] == [9]
-    assert texts[9].startswith("rank 2 takes 0.2 s for a step, and the median rank 0.1 s")
-    assert not any(SlowRanks().find({0: 0.001, 1: 0.004}) for _ in range(20))
 
 
 def test_a_record_of_gossip_knows_no_distance() -> None:

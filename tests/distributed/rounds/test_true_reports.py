@@ -86,7 +86,8 @@ def test_gradients_that_are_still_averaged_count_as_sent(tmp_path: Path) -> None
         assert share <= averaged / found["ddp_bytes"] <= share + slack, (method, how)
         assert found["bytes_sent"] == found["rounds' bytes"] + averaged
         assert sum("nothing to average" in text for text in found["told"]) == bool(share)
-        assert any("still averaged between workers" in line for line in found["log"]) == bool(share)
+        assert found["link_bytes"] >= found["bytes_sent"]
+        assert f"{found['link_bytes'] / found['ddp_bytes']:.1%} of DDP's" in found["log"][-1]
         text = traffic.finding(run.join([files.read(tmp_path / f"{method} {how}")])).text
         assert ("of gradients that were the same" in text) == bool(share)
         if share == 1:

@@ -77,7 +77,7 @@ def test_it_starts_with_identical_workers_and_then_streams(log: Any) -> None:
     assert not job.train(60).are_identical
     assert log.text.count("chooses --method 'controlled_streaming(") == 1
     job.optimizer.log_summary()
-    assert "auto() chose controlled_streaming(delay=1, exact_mean=False) at step 9." in log.text
+    assert "exact_mean=False), chosen by auto(). " in log.text.partition("Its method was")[2]
 
 
 def test_the_call_in_its_line_repeats_its_training(log: Any) -> None:

@@ -93,8 +93,8 @@ def test_the_log_has_the_bits_and_the_error_of_normal_gradients(
     optimizer.step()
     optimizer.log_summary()
     assert f"The workers send their gradients in {bits} bits." in caplog.text
-    (usual,) = re.findall(rf"About ([\d.]+)% is usual with {bits} bits", caplog.messages[-1])
-    assert 100 * optimizer.summary()["quantization_error"] == pytest.approx(float(usual), rel=0.1)
+    (error,) = re.findall(r"quantization error was ([\d.]+)%", caplog.messages[-1])
+    assert float(error) == pytest.approx({2: 40, 4: 11, 8: 0.6}[bits], rel=0.1)
 
 
 def test_a_copy_goes_on_bitwise_identically() -> None:

@@ -22,21 +22,21 @@ NOTHING, TWENTY = "Change: These figures suggest no change.", range(1, 21)
     [
         (
             co.local_sgd(4),
-            ["Each round took the exact mean", "25% of the 9.18 MB"],
+            ["measured no distance", "25% of the 9.18 MB"],
         ),  # 40 x 14 x 16k
         (
             co.gossip_sgd("ring"),
-            ["These rounds did not measure the distance", "114% of"],
+            ["measured no distance", "114% of"],
         ),  # 2 for 14 / 8
-        (co.quantized_gradients(), ["the same gradients", "Quantization changed"]),
-        (co.quantized_gradients(8), ["Quantization changed", "26% of"]),  # 8.25 of 32 bits
+        (co.quantized_gradients(), ["the same gradients", "quantization error was"]),
+        (co.quantized_gradients(8), ["quantization error was", "26% of"]),  # 8.25 of 32 bits
         (co.streaming(), ["No target was set", "25% of"]),
         (co.controlled_streaming(share=0.25), ["No target was set"]),
         (co.controlled_streaming(target=3), ["of the target"]),
-        (co.consensus_control("ring", 0.1), ["no round was more", "Then control was off"]),
+        (co.consensus_control("ring", 0.1), ["no round was more"]),
         (co.consensus_control("ring", math.inf), ["No target was set"]),
-        (co.consensus_control("ring", during=(0.9, 1)), ["Control was off in these steps"]),
-        (co.dppf(2, lam=0.5), ["pushed in 100% of the rounds"]),
+        (co.consensus_control("ring", during=(0.9, 1)), ["measured no distance"]),
+        (co.dppf(2, lam=0.5), ["pushed in 100% of the rounds", "and its target"]),
         (co.dppf(2, stream=True), ["DPPF pushed in"]),
         (co.dppf(2, topology="ring"), ["DPPF pushed in"]),
     ],
@@ -63,38 +63,7 @@ def test_the_limit_that_holds_control_back_is_named(
     method: co.Method, limit: str, tmp_path: Path
 ) -> None:
     text = said(write(tmp_path / "rounds.jsonl", simulated(method, total_steps=40)))
-    other = "" if method.steering else ", or lower the learning rate"
-    assert f"Change: Raise the limit {limit}{other}." in text
-
-
-@pytest.mark.parametrize(("last_above", "is_said"), [(4, False), (13, True), (20, False)])
-def test_a_run_that_was_mostly_above_its_target_says_when_that_ended(
-    last_above: int, is_said: bool, tmp_path: Path
-) -> None:
-    records = [
-        replace(each, target=1.0, distance=2.0 if each.step <= last_above else 0.9, limit=None)
-        for each in simulated(co.controlled_streaming())[:20]
-    ]
-    text = said(write(tmp_path / "rounds.jsonl", records))
-    assert (f"Control caught up after step {last_above}." in text) == is_said
-
-
-def test_control_that_never_acts_does_so_with_the_advised_target(tmp_path: Path) -> None:
-    records = simulated(co.consensus_control("ring", 2.0, (0, 1)))
-    share = max(record.distance for record in records) / 2.0
-    text = said(write(tmp_path / "rounds.jsonl", records))
-    assert "Control never acted" in text
-    assert f"target= below {share:.0%} of the present one" in text
-    lower = simulated(co.consensus_control("ring", 0.99 * share * 2.0, (0, 1)))
-    assert "never acted" not in said(write(tmp_path / "rounds.jsonl", lower))
-
-
-@pytest.mark.parametrize("workers", [2, 3])
-def test_a_ring_that_averages_exactly_is_advised_no_target(workers: int, tmp_path: Path) -> None:
-    records = simulated(co.consensus_control("ring", 2.0, (0, 1)), n=workers)
-    text = said(write(tmp_path / "rounds.jsonl", records))
-    assert "gives the exact mean" in text
-    assert "target= below" not in text
+    assert f"times its target; raise the limit {limit}." in text
 
 
 def test_dppf_that_never_pushed_is_told_of_total_steps_unless_it_has_them(tmp_path: Path) -> None:
@@ -103,7 +72,7 @@ def test_dppf_that_never_pushed_is_told_of_total_steps_unless_it_has_them(tmp_pa
         write(tmp_path / "a", records),
         SAMPLES / "0.1.0" / "dppf_without_total_steps.jsonl",
     ):
-        assert "DPPF never pushed" in said(path)
+        assert "DPPF pushed in 0% of the rounds" in said(path)
         assert "Change: Pass total_steps=" in said(path)
     assert NOTHING in said(write(tmp_path / "b", [replace(r, total_steps=9999) for r in records]))
 
@@ -119,24 +88,6 @@ def two_ranks(folder: Path, waits: tuple[float, float], **fields: Any) -> Path:
     for rank, idle in enumerate(waits):
         write(folder / f"{rank}.jsonl", by_formula(TWENTY, rank, idle=idle, **fields))
     return folder
-
-
-@pytest.mark.parametrize(
-    ("seconds", "finding", "advice"),
-    [
-        (0.42, False, NOTHING),
-        (0.5, True, NOTHING),
-        (1.0, True, "Change: The rounds' computation takes 60% of a step."),
-    ],
-)
-def test_time_that_is_neither_training_nor_waiting_is_named(
-    seconds: float, finding: bool, advice: str, tmp_path: Path
-) -> None:
-    records = by_formula(TWENTY, seconds=seconds)
-    records[9] = replace(records[9], seconds=60.0)  # an evaluation
-    text = said(write(tmp_path / "rounds.jsonl", records))
-    assert (f"Overhead: A step took {250 * seconds:.0f} ms." in text) == finding
-    assert advice in text
 
 
 def test_ddp_is_not_charged_for_a_round_after_the_last_step(tmp_path: Path) -> None:
@@ -155,7 +106,7 @@ def test_waiting_for_a_straggler_is_not_blamed_on_the_link(tmp_path: Path) -> No
 def test_a_straggler_and_a_slow_link_are_told_apart(tmp_path: Path) -> None:
     two_ranks(tmp_path, (0.6, 0.2), seconds=1.0, slowest_step=0.2, slowest_rank=1)
     for given in tmp_path, tmp_path / "0.jsonl":
-        assert "Waiting for exchanges takes 20% of the time." in said(given)
+        assert "Waiting for exchanges takes 20% of the time;" in said(given)
         assert "Look at the node of rank 1" in said(given)
 
 
@@ -186,16 +137,8 @@ def test_under_gossip_a_straggler_further_away_takes_the_files_of_others(tmp_pat
     ("idle", "fields", "advice"),
     [
         (0.04, {}, NOTHING),
-        (0.08, {}, "Pass overlap=True to local_sgd()"),  # less than a step of 0.1 s
-        (0.25, {}, "Pass delay=3 to local_sgd()"),
-        (0.5, {}, "Raise period=: a round takes longer"),
-        (0.5, {"method": "quadratic_sync"}, "Raise min_period="),
-        (0.25, {"is_awaited": False}, "hide them. Raise period="),
-        (0.25, {"method": "streaming"}, "Try controlled_streaming()"),
-        (0.25, {"method": "controlled_streaming"}, "To send less, lower share="),
-        (0.25, {"method": "controlled_streaming", "target": 1.0}, "too short to tell"),
-        (0.25, {"method": "controlled_streaming", "is_awaited": False}, "or set round_trip"),
-        (0.25, {"limit": "max_bytes=9", "distance": 2.0, "target": 1.0}, "would add to that"),
+        (0.25, {}, "auto() fits the method to the link"),
+        (0.25, {"decision": "It chooses."}, "of the time; longer steps hide more"),
         (0.0, {"wait_seconds": 0.3}, NOTHING),  # the host waits, and the GPU computes
     ],
 )
@@ -217,7 +160,7 @@ def test_older_records_say_what_they_lack() -> None:
 def test_in_older_records_only_max_exchanges_can_hold_control_back(tmp_path: Path) -> None:
     older = (SAMPLES / "0.1.0" / "consensus_control.jsonl").read_text()
     (path := tmp_path / "rounds.jsonl").write_text(older.replace("0.0001,", "1e-30,"))
-    assert "Raise the limit max_exchanges=2" in said(path)
+    assert "raise the limit max_exchanges=2" in said(path)
 
 
 @pytest.mark.parametrize("steps", [1, 2])
@@ -225,11 +168,9 @@ def test_one_step_of_averaged_gradients_is_no_fault(steps: int, tmp_path: Path) 
     first, *later = by_formula(TWENTY)
     first = replace(first, gradient_bytes=steps * first.ddp_step_bytes)
     text = said(write(tmp_path / "run.jsonl", [first], later))
-    assert ("normal under consensus-opt run" in text) == (steps == 1)
     assert ("remove the all-reduce" in text) == (steps == 2)
 
 
-def test_streaming_that_waits_is_told_how_to_send_less(tmp_path: Path) -> None:
-    records = by_formula(range(1, 31), idle=0.3, method="controlled_streaming", target=1.0)
-    text = said(write(tmp_path / "rounds.jsonl", records))
-    assert "auto() tries the settings that send less and keep the loss" in text
+def test_under_auto_a_straggler_still_gets_its_advice(tmp_path: Path) -> None:
+    slow = {"seconds": 0.8, "slowest_step": 0.2, "slowest_rank": 1, "decision": "It chooses."}
+    assert "Look at the node of rank 1" in said(two_ranks(tmp_path, (0.4, 0.0), **slow))

@@ -6,6 +6,7 @@ import gc
 import logging
 import re
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -24,6 +25,8 @@ from consensus_opt import (
     streaming,
 )
 from consensus_opt.methods import recipes
+from consensus_opt.rounds.monitoring import run_log
+from consensus_opt.rounds.monitoring.curves import latest_curves
 from tests.support.noise import ADAM, SGD, Run
 from tests.support.problems import random_rows, stacked
 
@@ -78,10 +81,36 @@ def test_a_resumed_run_says_since_when_it_counts(caplog: pytest.LogCaptureFixtur
     for _ in range(4):
         optimizer.step()
     optimizer.log_summary()
-    assert (
-        "step 12. Since step 8, this process sent 24 kB (25.0% of DDP's 96 kB) in 1 round,"
-        in caplog.text
-    )
+    assert "ended at step 12. " in caplog.text
+    assert "Time: 4 steps took" in caplog.text
+    assert "sent 24 kB in all, 25.0% of DDP's 96 kB." in caplog.text
+
+
+def test_the_summary_is_five_lines(caplog: pytest.LogCaptureFixture) -> None:
+    trained(local_sgd(4), 8).log_summary()
+    method, time, link, model, advice = caplog.messages[-1].splitlines()
+    assert method.endswith("ended at step 8. Its method was local_sgd(period=4).")
+    assert time.startswith("consensus_opt: Time: 8 steps took ")
+    assert link == "consensus_opt: Link: This worker sent 48 kB in all, 25.0% of DDP's 192 kB."
+    assert model.startswith("consensus_opt: Model: All workers ended with the same model")
+    assert advice == "consensus_opt: Advice: None."
+
+
+@pytest.mark.parametrize("has_curves", [False, True])
+def test_progress_is_printed_ever_more_rarely_unless_a_trainer_logs_the_curves(
+    has_curves: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(time=lambda: 0.0, monotonic=lambda: 1 + 60 * max(1, optimizer.clock))
+    optimizer = trained(local_sgd(4), 0)
+    monkeypatch.setattr(run_log, "time", clock)
+    monkeypatch.setattr(run_log, "_LOGS", set())
+    optimizer.step()
+    if has_curves:
+        assert latest_curves()["consensus/method/local_sgd"] == 1
+    for _ in range(199):
+        optimizer.step()
+    steps = [int(each) for each in re.findall(r"Training is at step (\d+)\. ", caplog.text)]
+    assert steps == ([] if has_curves else [2, 3, 5, 9, 17, 33, 65, 125, 185])
 
 
 @pytest.mark.parametrize(
@@ -105,7 +134,8 @@ def test_a_method_is_called_by_its_recipe(name: str, arguments: tuple[object, ..
 )
 def test_the_summary_compares_the_bytes_with_an_all_reduce(method: Method, share: float) -> None:
     found = trained(method, 8).summary()
-    assert found.keys() - {"distance"} == {"rounds", "bytes_sent", "ddp_bytes", "wait_share"}
+    always = {"rounds", "bytes_sent", "link_bytes", "ddp_bytes", "wait_share"}
+    assert found.keys() - {"distance"} == always
     assert ("distance" in found) == (method.parts is not None)
     assert found["ddp_bytes"] == 8 * 2 * (4 - 1) * 1000 * 4
     assert found["bytes_sent"] == share * found["ddp_bytes"]
@@ -128,9 +158,11 @@ def test_the_summary_has_distance_target_and_push_of_the_records(
         consensus_control("ring", 0.5), 20, total_steps=20, telemetry=records.append
     )
     optimizer.log_summary()
-    assert f"at step 10 was {records[9].distance:.3g}, and its target was 0.5." in caplog.text
-    assert f"20 rounds with {sum(record.exchanges for record in records)} exchanges" in caplog.text
-    found = trained(dppf(), 20, total_steps=20, telemetry=records.append).summary()
+    assert f"distance was {records[9].distance:.3g}, and its target 0.5." in caplog.text
+    optimizer = trained(dppf(alpha=0.1, lam=0.5), 20, total_steps=20, telemetry=records.append)
+    optimizer.log_summary()
+    assert f"radius was {records[-1].radius:.3g}, and its target 5." in caplog.text
+    found = optimizer.summary()
     assert (found["distance"], found["push"]) == (records[-1].distance, records[-1].push)
     assert found["push"] > 0
 
@@ -147,7 +179,7 @@ def test_evaluations_print_a_summary_only_for_debugging(
     optimizer.log_summary()
     del optimizer
     gc.collect()
-    assert caplog.text.count("sent 24 kB (16.7% of DDP's 144 kB) in 1 round,") == summaries
+    assert caplog.text.count("sent 24 kB in all, 16.7% of DDP's 144 kB.") == summaries
     assert len(caplog.messages) == 1 + summaries
 
 
@@ -160,7 +192,6 @@ def test_evaluations_print_a_summary_only_for_debugging(
         (gossip_sgd("ring"), 8, False, ["the mean model was never formed"]),
         (local_sgd(4, overlap=True), 8, False, ["the mean model was never formed"]),
         (diloco(), 8, True, ["no round came in 8 steps"]),
-        (dppf(), 8, True, ["DPPF never pushed"]),
     ],
     ids=str,
 )
@@ -185,7 +216,7 @@ def test_lines_are_visible_by_default_and_one_line_silences_them(
     with monkeypatch.context() as script:
         script.setattr(logging.root, "handlers", [])  # those of pytest
         trained(local_sgd(4), 4).log_summary()
-        assert len(capsys.readouterr().err.splitlines()) == 2
+        assert len(capsys.readouterr().err.splitlines()) == 1 + 5
         logging.getLogger("consensus_opt").setLevel("WARNING")
         trained(local_sgd(4), 4).log_summary()
         assert capsys.readouterr().err == ""
@@ -221,9 +252,12 @@ def test_healthy_endings_get_no_warning(caplog: pytest.LogCaptureFixture) -> Non
 @pytest.mark.parametrize(
     ("method", "verdict"),
     [
-        (controlled_streaming(), "That is healthy"),
-        (controlled_streaming(tolerance=0.02, max_exchanges=1), "too far.*limit max_exchanges=1"),
-        (streaming(), "No target was set"),
+        (controlled_streaming(), "None"),
+        (
+            controlled_streaming(tolerance=0.02, max_exchanges=1),
+            "The distance stayed.*limit max_exchanges=1",
+        ),
+        (streaming(), "None"),
     ],
     ids=["healthy", "limited", "no target"],
 )
@@ -232,28 +266,26 @@ def test_the_summary_judges_the_distance(
     method: Method, verdict: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     trained(method, 30).log_summary()
-    assert re.search(f"The consensus distance was [^A-Z]*[A-Za-z ]*{verdict}", caplog.text)
+    assert re.search(f"Advice: {verdict}", caplog.text)
 
 
 @pytest.mark.parametrize(
-    ("inner", "first", "summary"),
+    ("inner", "expected"),
     [
-        (SGD, [], None),
-        (ADAM, [], None),  # beta2 is above its cap, and the learning rate is at its peak
+        (SGD, []),
+        (ADAM, []),  # beta2 is above its cap, and the learning rate is at its peak
         (
             partial(torch.optim.AdamW, lr=0.01, betas=(0.9, 0.9**4)),
             ["step 1, rescaling divided the weight decay by 2 and raised beta2 from 0.6561"],
-            "Rescaling divided the weight decay by up to 2 and raised beta2 from 0.6561 to 0.9.",
         ),
     ],
     ids=["SGD", "Adam", "AdamW"],
 )
 def test_the_log_names_only_what_was_rescaled(
-    inner: Any, first: list[str], summary: str | None, caplog: pytest.LogCaptureFixture
+    inner: Any, expected: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     Run(streaming(), 4, inner).train(3).optimizer.log_summary()
     said = [line for line in caplog.messages if "escal" in line]
-    expected = [*first, summary] if summary else []
     assert len(said) == len(expected)
     assert all(part in line for part, line in zip(expected, said, strict=True))
 
@@ -268,18 +300,3 @@ def test_the_log_names_the_step_in_which_the_rate_first_rises(
     run.optimizer.log_summary()
     assert caplog.text.count("rescaling multiplied") == 1
     assert "In step 3, rescaling multiplied the learning rate by 1.25." in caplog.text
-    assert "Rescaling multiplied the learning rate by up to 2." in caplog.text
-
-
-@pytest.mark.parametrize("passes", [1, 2])
-def test_the_summary_explains_what_ddp_has_sent_in_the_first_step(
-    passes: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    x, optimizer = stacked(random_rows(4, 1000), local_sgd(4), lr=0.1)
-    optimizer._keeper.monitor.log.count_ddp(passes * 24000, 0)
-    for step in range(4):
-        x.grad = random_rows(4, 1000, seed=step)
-        optimizer.step()
-    optimizer.log_summary()
-    assert f"took {24 * passes} kB, all in the first step." in caplog.text
-    assert ("DDP would have sent 192 kB" in caplog.text) == (passes == 2)

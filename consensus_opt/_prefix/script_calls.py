@@ -1,0 +1,99 @@
+"""Counts the bytes of the script's own collective calls, and times how long they block.
+
+A script that reduces its loss in each step waits for a slow machine there, and not in our rounds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from inspect import Signature, signature
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed import distributed_c10d
+
+from consensus_opt.backends import process_groups, traffic
+from consensus_opt.backends.gradients.coordinator import is_unguarded
+from consensus_opt.patching import after_import, wrap
+from consensus_opt.rounds.step_timer import waiting_in_script
+
+_GATHER = "all_gather_single" if hasattr(dist, "all_gather_single") else "all_gather_into_tensor"
+_OF_TORCH = "all_reduce", "all_gather", _GATHER, "broadcast", "reduce", "gather", "barrier"
+_OF_HOROVOD = "allreduce", "allreduce_", "allgather", "allgather_object", "broadcast", "barrier"
+
+
+def install() -> None:
+    """Patch torch.distributed and Horovod.
+
+    torch's collectives are closures around the real function, and we wrap that one. So a script may
+    have imported them by name, and the compiler still recognizes them.
+    """
+    for name in _OF_TORCH:
+        function = getattr(distributed_c10d, name)
+        for cell in function.__closure__:
+            wrap(cell, "cell_contents", partial(_call, name, signature(function)))
+    wrap(dist, "_broadcast_coalesced", _broadcast_for_ddp)
+    after_import("horovod.torch", _patch_horovod)
+
+
+@torch.compiler.disable  # type: ignore[untyped-decorator]
+def _call(name: str, names: Signature, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+    given = names.bind(*args, **kwargs).arguments
+    group: Any = given.get("group") or dist.group.WORLD
+    ranks = distributed_c10d._world.pg_group_ranks.get(group)
+    if ranks is None or process_groups.is_own(group):
+        return original(*args, **kwargs)
+    traffic.count(ranks, _bytes_of(name, given, ranks))
+    if given.get("async_op") or len(ranks) < dist.get_world_size():
+        return original(*args, **kwargs)
+    with waiting_in_script():
+        return original(*args, **kwargs)
+
+
+def _bytes_of(name: str, given: Mapping[str, Any], ranks: Mapping[int, int]) -> int:
+    """Return what this rank sends in a call; ``ranks`` has the group's number for each rank."""
+    tensor, size = given.get("tensor", given.get("input_tensor")), len(ranks)
+    if not isinstance(tensor, Tensor):
+        return 0
+    if tensor.is_sparse:  # an all-reduce gathers them
+        return (size - 1) * (tensor._indices().nbytes + tensor._values().nbytes)
+    if name == "broadcast":
+        source = ranks.get(given.get("src", -1), given.get("group_src") or 0)
+        return traffic.broadcast_bytes(tensor, ranks[dist.get_rank()] - source, size)
+    copies = {"all_reduce": 2 / size, "reduce": 1 / size, "gather": 0}.get(name, 1)
+    return round(copies * (size - 1) * tensor.nbytes)
+
+
+def _broadcast_for_ddp(original: Any, group: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
+    sizes = (traffic.broadcast_bytes(each, group.rank(), group.size()) for each in tensors)
+    traffic.count(distributed_c10d._world.pg_group_ranks.get(group, ()), sum(sizes))
+    with waiting_in_script():
+        return original(group, tensors, *args, **kwargs)
+
+
+def _patch_horovod(horovod: Any) -> None:
+    if not hasattr(horovod, "mpi_ops"):  # Horovod's compiled library is missing
+        return
+    wrap(horovod.mpi_ops, "_broadcast_async", _broadcast_in_horovod)
+    for name in _OF_HOROVOD:
+        wrap(horovod, name, _wait_in_horovod)
+
+
+def _broadcast_in_horovod(
+    original: Any, tensor: Tensor, output: Tensor, root: int, name: str, group: Any
+) -> Any:
+    if not is_unguarded():  # our transport counts its own
+        traffic.count(
+            group.ranks, traffic.broadcast_bytes(tensor, group.rank() - root, group.size())
+        )
+    return original(tensor, output, root, name, group)
+
+
+def _wait_in_horovod(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    if is_unguarded():
+        return original(*args, **kwargs)
+    with waiting_in_script():
+        return original(*args, **kwargs)

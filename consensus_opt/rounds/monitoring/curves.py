@@ -1,0 +1,21 @@
+"""The curves that a trainer's own loggers get, which take nothing but numbers."""
+
+from __future__ import annotations
+
+from consensus_opt.rounds.monitoring.run_log import RunLog, latest_logs
+
+
+def curves_of(log: RunLog, number: int = 0) -> dict[str, float]:
+    """Return the figures of the optimizer with this number, whose log then prints no progress."""
+    prefix = f"consensus_{number}" if number else "consensus"
+    log.has_curves = True
+    found = log.figures() | {f"method/{name}": is_used for name, is_used in log.methods.items()}
+    return {f"{prefix}/{name}": value for name, value in found.items()}
+
+
+def latest_curves(optimizers: int = 1) -> dict[str, float]:
+    """Return those of the optimizers that have taken the latest steps."""
+    found: dict[str, float] = {}
+    for number, log in enumerate(latest_logs(optimizers)):
+        found |= curves_of(log, number)
+    return found

@@ -1,0 +1,101 @@
+"""What an unedited job shows of itself: a slow machine, curves in its loggers, and its bytes."""
+
+from __future__ import annotations
+
+import csv
+import re
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from quantiphy import Quantity
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+from benchmarks import network
+from benchmarks.common.launchers import ROOT
+from tests.benchmarks.test_network import as_root  # noqa: F401
+from tests.prefix import RUN
+from tests.prefix.test_launchers import BIN, lines_of, output_of
+from tests.support.preload import FRESH
+
+MODULE = "tests.prefix.watched_applications"
+PYTHON = [sys.executable, "-m", MODULE]
+
+
+def rows_of(path: Path) -> list[dict[str, str]]:
+    return list(csv.DictReader(path.read_text().splitlines()))
+
+
+@pytest.mark.parametrize(
+    ("flags", "method", "measured"),
+    [
+        ([], "quantized_gradients", "quantization_error"),
+        (["--method=auto(link=15)"], "controlled_streaming", "distance"),
+    ],
+    ids=["quantized", "auto"],
+)
+def test_a_slow_machine_is_named_once_and_the_frameworks_get_curves(
+    flags: list[str], method: str, measured: str, tmp_path: Path
+) -> None:
+    output = output_of(*RUN, *flags, "--", *PYTHON, "frameworks", tmp_path)
+    assert lines_of(output)["a slow machine"].count("Rank 1 is slow") == 1
+    assert "Advice: Speed up or replace the slow machine" in output
+    assert "Plain DDP would take about" in output
+    names = [f"consensus/{name}" for name in (measured, "link_bytes", "wait_share")]
+
+    (events,) = (EventAccumulator(str(each)).Reload() for each in tmp_path.rglob("events.out.*"))
+    assert {f"train/{name}" for name in names} <= set(events.Tags()["scalars"])
+    sent = {each.step: each.value for each in events.Scalars("train/consensus/link_bytes")}
+    assert 0 < sent[4] < sent[8] < sent[12] < sent[16]
+    assert events.Scalars(f"train/consensus/method/{method}")[-1].value == 1
+
+    (rows,) = map(rows_of, tmp_path.rglob("metrics.csv"))
+    assert [row["step"] for row in rows] == ["3", "7", "11", "15"]
+    assert all(rows[-1][name] for name in names)
+    assert float(rows[-1][f"consensus/method/{method}"]) == 1
+
+
+@pytest.mark.deepspeed
+def test_the_monitor_of_deepspeed_gets_curves_over_its_samples(tmp_path: Path) -> None:
+    launcher = BIN / "torchrun", "--standalone", "--nproc-per-node", 2, "-m", MODULE
+    output_of(*RUN, *launcher, "deepspeed", tmp_path)
+    (rates,) = map(rows_of, tmp_path.rglob("Train_Samples_lr.csv"))
+    (sent,) = map(rows_of, tmp_path.rglob("consensus_link_bytes.csv"))
+    assert [row["step"] for row in sent] == [row["step"] for row in rates]
+    assert 0 < int(sent[0]["link_bytes"]) < int(sent[-1]["link_bytes"])
+
+
+@pytest.mark.horovod
+def test_a_slow_machine_is_named_behind_a_call_of_horovod(tmp_path: Path) -> None:
+    launcher = BIN / "horovodrun", "--gloo", "-np", 2, "-H", "localhost:2"
+    assert output_of(*RUN, *launcher, *PYTHON, "horovod", tmp_path).count("Rank 1 is slow") == 1
+
+
+@pytest.mark.parametrize(("method", "ranks"), [("auto", 1), ("controlled_streaming", 2)])
+def test_the_bytes_of_the_summary_are_those_of_the_interface(
+    as_root: None,  # noqa: F811
+    method: str,
+    ranks: int,
+) -> None:
+    flags = f"--method={method}", "--total-steps=24", f"--replica-size={ranks}"
+    with network.cluster(2, 100e6 / 8) as nodes, ExitStack() as stack:
+        processes = [
+            subprocess.Popen(
+                ["ip", "netns", "exec", nodes[rank // ranks], *RUN, *flags, *PYTHON, "unseeded"],
+                cwd=ROOT,
+                env=network.environment(rank, 2 * ranks) | FRESH,
+                stderr=subprocess.PIPE,
+                text=True,
+            )
+            for rank in range(2 * ranks)
+        ]
+        for process in processes:
+            stack.enter_context(process)
+            stack.callback(process.kill)
+        logs = [process.communicate(timeout=300)[1] for process in processes]
+        assert not any(process.returncode for process in processes), logs
+        on_link = network.bytes_sent(nodes[0])
+    (counted,) = re.findall(r"Link: This worker sent (.+?B) in all", logs[0])
+    assert float(Quantity(counted)) == pytest.approx(on_link, rel=0.1), logs[0]

@@ -1,0 +1,83 @@
+"""The sentences of the summary, the warning of a slow machine, and the count of a link's bytes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import torch
+
+from consensus_opt.backends import traffic
+from consensus_opt.rounds.monitoring.stragglers import Stragglers, with_step_times
+from consensus_opt.rounds.monitoring.summary import Summary
+from tests.unit.cli.report.records import by_formula
+
+(RECORD,) = by_formula([1])
+
+
+def summary(wait_share: float = 0.0, **changes: Any) -> Summary:
+    figures = {"wait_share": wait_share, "link_bytes": 5e7}
+    return Summary(figures, 100, 40.0, 30.0, 10**9, 0, 12.5e6, 0.0, [], None, False)._replace(
+        **changes
+    )
+
+
+def test_ddp_takes_its_forward_passes_and_its_messages_or_else_its_computation() -> None:
+    assert summary(0.25).time() == (
+        "100 steps took 40 s, of which 25% was waiting. "
+        "Plain DDP would take about 90 s on this link of 100 Mbit/s."
+    )
+    assert "about 30 s on this link of 10,000 Mbit/s" in summary(bandwidth=1.25e9).time()
+    assert "no estimate" in summary(bandwidth=None).time()
+    assert summary().link() == "This worker sent 50 MB in all, 5.0% of DDP's 1 GB."
+
+
+@pytest.mark.parametrize(
+    ("changes", "advice"),
+    [
+        ({}, "None."),
+        ({"wait_share": 0.5}, "auto() fits the method"),
+        ({"wait_share": 0.5, "seconds": 2.0}, "None."),
+        ({"wait_share": 0.5, "is_auto": True}, "larger batches"),
+        ({"wait_share": 0.5, "straggling": 20.0}, "slow machine, which has cost up to 20 s"),
+        ({"straggling": 20.0, "over_target": [3.0], "limit": "max_bytes=9"}, "limit max_bytes=9"),
+    ],
+)
+def test_the_advice_is_the_one_that_matters_most(changes: dict[str, Any], advice: str) -> None:
+    assert advice in summary(**changes).advice()
+
+
+def warnings_of(rounds: list[dict[int, float]], ranks: int = 1) -> list[str]:
+    stragglers, record = Stragglers(), replace(RECORD, ranks_per_worker=ranks)
+    texts = [stragglers.add(with_step_times(record, times), steps=1) for times in rounds]
+    return [text for text in texts if text]
+
+
+def test_a_worker_that_is_mostly_slow_is_named_once_with_its_cost() -> None:
+    slow, even = {0: 0.4, 1: 0.6}, {0: 0.4, 1: 0.4}
+    (text,) = warnings_of(3 * ([slow] * 7 + [even] + [slow] * 7 + [even] * 20))
+    assert text.startswith("Rank 1 is slow: it computes a step in 0.6 s, and the fastest worker in")
+    assert "up to 33% of its time" in text
+    (text,) = warnings_of([{0: 0.6, 1: 0.4, 2: 0.4}] * 20, ranks=8)
+    assert text.startswith("Worker 0 (ranks 0 to 7) is slow")
+
+
+def test_jitter_and_batches_of_changing_length_name_nobody() -> None:
+    assert not warnings_of([{0: 0.001, 1: 0.004}] * 1000)
+    assert not warnings_of([{0: 0.4, 1: 0.8}, {0: 0.8, 1: 0.4}] * 100)
+    assert not warnings_of([{0: 0.4, 1: 0.8}] * 9)
+
+
+def test_only_what_leaves_a_worker_counts_and_for_all_of_its_ranks() -> None:
+    worker = frozenset({0, 1})
+    traffic.take(worker, 2)
+    for ranks, expected in ([0, 1], 0), ([0, 2], 200), ([0, 1, 2, 3], 100), ([], 200):
+        traffic.count(ranks, 100)
+        assert traffic.take(worker, 2) == expected
+
+
+@pytest.mark.parametrize("ranks", [1, 2, 3, 8, 13])
+def test_a_broadcast_reaches_each_other_rank_once(ranks: int) -> None:
+    sent = [traffic.broadcast_bytes(torch.ones(1), rank - 1, ranks) for rank in range(ranks)]
+    assert sum(sent) == 4 * (ranks - 1)
