@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 from importlib import import_module
-from typing import NamedTuple, NoReturn
+from typing import NamedTuple, NoReturn, cast
 
 import torch.distributed as dist
 from torch import nn
 
 from consensus_opt.backends import lifelines
+from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.launcher import (
     UNSET,
     LaunchInfo,
@@ -102,7 +103,7 @@ def find_transport(
         return horovod_gloo.connect(None, timeout, replica_size)
     elif "torch.distributed" not in backends:
         world = _over_all_ranks(running, launch, timeout)
-        lifelines.watch(world, is_mpi=True)
+        lifelines.watch(cast(BackendTransport, world), is_mpi=True)
         return group_into_workers(world, replica_size, local_rank())
     elif running[0].size > 1:
         from consensus_opt.backends import ddp

@@ -24,8 +24,8 @@ import torch.distributed as dist
 
 from consensus_opt._log import warn, write
 from consensus_opt.backends import launcher, process_groups, threads
-from consensus_opt.backends.stores import CONNECT_SECONDS, machine, own_address_toward
-from consensus_opt.transports import Transport
+from consensus_opt.backends.base import BackendTransport
+from consensus_opt.backends.stores import CONNECT_SECONDS, LOOPBACK, machine, own_address, own_host
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
 PATIENCE = "CONSENSUS_OPT_PATIENCE"
@@ -60,19 +60,18 @@ def watch_default_group() -> None:
     group = dist.group.WORLD
     if group is None or group in _RUNNING or group.size() in (1, launcher.local_size()):
         return
-    lifelines = _Lifelines(_own_address(os.getenv("MASTER_ADDR", ""), socket.gethostname()))
+    lifelines = _Lifelines(own_address(os.getenv("MASTER_ADDR", ""), socket.gethostname()))
     keys = [f"lifelines/{rank}" for rank in range(group.size())]
     with suppress(RuntimeError), process_groups.fresh_store() as store:  # MPI's is a dummy
         store.set(keys[group.rank()], json.dumps(lifelines.own))
         lifelines.start(group, lambda: store.multi_get(keys) if store.check(keys) else [])
 
 
-def watch(world: Transport, is_mpi: bool) -> None:
+def watch(world: BackendTransport, is_mpi: bool) -> None:
     """Watch the machines of a job under Horovod or MPI; collective."""
     _RUNNING.clear()
-    names = set(gather_texts(world, os.getenv("HOROVOD_HOSTNAME") or socket.gethostname()))
-    if len(names) > 1:
-        lifelines = _Lifelines(_own_address(*names), ends_process=is_mpi)
+    if (host := own_host(world, range(world.size))) != LOOPBACK:
+        lifelines = _Lifelines(host, ends_process=is_mpi)
         texts = gather_texts(world, json.dumps(lifelines.own))
         lifelines.start(_Lifelines, lambda: texts)
 
@@ -171,11 +170,6 @@ class _Lifelines:
             with suppress(OSError), socket.fromfd(each.fd, each.family, each.type) as duplicate:
                 if duplicate.getpeername()[0].removeprefix("::ffff:") in addresses:
                     yield duplicate
-
-
-def _own_address(*hosts: str) -> str:
-    found = filter(None, map(own_address_toward, hosts))
-    return next((each for each in found if not each.startswith(("127.", "::1"))), "")
 
 
 def _send_probes(connection: socket.socket) -> None:

@@ -39,8 +39,8 @@ def stand_in(missing: Path, present: list[Path], worker: int) -> Path:
     """Return the files from which a worker resumes if its own were lost with a disk, and say so."""
     found = present[worker % len(present)]
     warn(
-        f"{missing} is missing, as after the loss of a disk. Its worker takes the weights and the "
-        f"optimizer's state from {found}, and its own part of the method's state begins anew"
+        f"the worker in {missing} is missing, as after the loss of a disk. This one takes the "
+        f"weights and the optimizer's state from {found}, and its part of the method begins anew"
     )
     return found
 
