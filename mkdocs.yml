@@ -27,6 +27,7 @@ nav:
       - Clusters, Slurm and mpirun: clusters.md
       - Nodes on different sites: sites.md
       - Large models and GPUs: large-models.md
+      - Spot machines: spot.md
       - Elastic jobs and stragglers: elastic.md
       - Watch a run: watching.md
       - Troubleshooting: troubleshooting.md

@@ -1,0 +1,1 @@
+"""Jobs that lose a machine, between network namespaces with separate disks."""
