@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import chain
 from multiprocessing.util import Finalize
 from typing import Any, NamedTuple
 
@@ -80,9 +81,10 @@ class MeanOnRequest:
     def connect(
         self, ranks: BackendTransport, workers: Any, is_sharded: bool, owner: object
     ) -> None:
-        """Serve until the owner is freed or the process ends; collective.
+        """Serve until the workers' optimizer is freed or the process ends; collective.
 
-        If it ``is_sharded``, each shard of a worker offers other rows.
+        This rank may read the last mean for as long as the owner lives. If it ``is_sharded``, each
+        shard of a worker offers other rows.
         """
         own = [workers.transport.rank, workers.shards.rank if is_sharded else 0]
         places = gather_numbers(ranks, own).tolist()
@@ -90,14 +92,15 @@ class MeanOnRequest:
         self._ranks = range(ranks.size)
         self._mates = [rank for rank, place in enumerate(places) if place == own]
         self._first = self._mates[0]
-        self._firsts = [places.index([each, own[1]]) for each in range(workers.transport.size)]
+        self._firsts = sorted({places.index(each) for each in places if each[1] == own[1]})
         self._log = workers.monitor.log
         device = workers.parameters().device
         self._gpu = device if device.type == "cuda" else None
         self._peers = Peers(ranks, self._answer)
         workers.latest_mean.around_round = partial(self.changing, moves_base=True)
-        weakref.finalize(owner, threads.start, self._leave, _THREAD).atexit = False
-        Finalize(None, self._leave, exitpriority=2)  # unlike atexit, it serves forked ranks too
+        leave = partial(self._leave, weakref.ref(owner))
+        weakref.finalize(workers, threads.start, leave, _THREAD).atexit = False
+        self._at_exit = Finalize(None, self._leave, exitpriority=2)  # also in a forked rank
 
     # ------------------------------------------------------------------ the training thread
 
@@ -222,23 +225,23 @@ class MeanOnRequest:
         self._wait_for(turn)
         is_wanted = self._offer is not None and self._turn <= turn
         if is_wanted and not self._is_leaving.wait(_PARTING_SECONDS):
-            weights, statistics = self._request(turn)
-            wait(weights + statistics)
+            wait(chain(*self._request(turn)))
         return b""
 
-    def _leave(self) -> None:
-        """Let the ranks that go on fetch the last turn now, because they may still read it."""
+    def _leave(self, reader: Callable[[], object] = lambda: None) -> None:
+        """Let all who may still read the last turn fetch it now, and then take no more requests."""
         with self._leave_lock:
             if self._is_leaving.is_set():
                 return
-            self._is_leaving.set()
             self.stop_stepping()
-            has_crashed = hasattr(sys, "last_value")
-            if self._offer is not None and not has_crashed:
-                request = _LEAVES, self._rank, self._turn, self._rank
-                calls = [partial(self._peers.ask, rank, *request) for rank in self._ranks]
-                with suppress(RuntimeError):  # Python 3.12.0 to 3.12.2 start no thread at exit
-                    wait([threads.start(each, _THREAD) for each in calls])
+            is_wanted = self._offer is not None and not hasattr(sys, "last_value")  # set by a crash
+            if is_wanted and reader() is not None:
+                wait(chain(*self._request(self._turn)))
+            self._is_leaving.set()
+            request = _LEAVES, self._rank, self._turn, self._rank
+            calls = [partial(self._peers.ask, rank, *request) for rank in self._ranks if is_wanted]
+            with suppress(RuntimeError):  # Python 3.12.0 to 3.12.2 start no thread at exit
+                wait([threads.start(each, _THREAD) for each in calls])
             self._peers.close()
-            self.withdraw()
-            self._messages = {}
+            with self._tensors_lock:  # a thread that is inside of torch would abort the exit
+                self._at_exit.cancel()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import gc
 import time
+import weakref
 from collections.abc import Callable
 from contextlib import redirect_stderr
 from functools import cache
@@ -226,13 +227,22 @@ def a_resumed_job_keeps_its_progress(rank: int) -> None:
 
 
 @CHECKS.add
-def ranks_that_have_freed_their_model_have_left_their_weights(rank: int) -> None:
+def the_mean_outlives_the_optimizer_and_the_models_of_other_ranks(rank: int) -> None:
     training = Training().train(10)
     of_workers = of_ranks(training.own())
+    weight = weakref.ref(training.network.layers[0].weight)
     if rank:
         del training
+        deadline = time.monotonic() + 60
+        while weight() is not None and time.monotonic() < deadline:
+            gc.collect()
+            time.sleep(0.2)
+    else:
+        del training.optimizer
         gc.collect()
-        gc.collect()
+    dist.barrier()
+    if rank:
+        assert weight() is None
     else:
         assert_is_mean(training.saved(), of_workers)
 

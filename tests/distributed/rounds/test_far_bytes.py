@@ -168,8 +168,8 @@ PREFIXED = {
     "a start from different seeds": (1, 1),
     "the start": (NOTHING, NOTHING),
     "the first step": (1, 4 * BIT),
-    "an evaluation": (NOTHING, NOTHING),
-    "a checkpoint": (NOTHING, NOTHING),
+    "an evaluation": (4 * BIT, 4 * BIT),
+    "a checkpoint": (NOTHING, NOTHING),  # of the same step
     "a write": (1, EIGHT_BITS),
     "a resume": (1, 4 * BIT),
     "the end": (1, 3 * BIT),
@@ -198,6 +198,11 @@ def test_the_bytes_of_a_wrapped_optimizer(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("column", "text"), enumerate((DEFAULT, FAR)), ids=["default", "far"])
 def test_the_bytes_under_the_prefix(column: int, text: str) -> None:
     assert_counts(run_ranks(2, prefixed, text)[0], PREFIXED, column)
+
+
+def test_the_streaming_of_auto_ends_with_four_bits() -> None:
+    found = run_ranks(2, prefixed, "controlled_streaming(delay=1, exact_mean=False)")[0]
+    assert 4 * BIT < found["the end"] < 10 * BIT  # with the rounds of that step
 
 
 def test_a_header_has_the_size_that_the_manual_gives() -> None:
