@@ -28,11 +28,9 @@ from consensus_opt.backends._ddp_hook import HOOKS, DDPHook, find_hook
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import patched, wrap
 from consensus_opt.quantized._hook import connected_state, quantized_hook
-from consensus_opt.rounds.monitoring.run_log import RunLog
 
 _ALL_REDUCE = default_hooks.allreduce_hook
-_IN_16_BITS = (default_hooks.fp16_compress_hook, default_hooks.bf16_compress_hook)
-_REPLACEABLE = (_ALL_REDUCE, *_IN_16_BITS)
+_REPLACEABLE = (_ALL_REDUCE, default_hooks.fp16_compress_hook, default_hooks.bf16_compress_hook)
 """The hooks that only compute a mean. Their state is a process group, or None for all ranks."""
 
 
@@ -126,14 +124,7 @@ class PrefixedHook(DDPHook):
         if self._chosen is None:
             self._chosen = self._choose()
         state, function = self._chosen
-        if function in _REPLACEABLE:
-            self._wrappers.count_all_reduce(bucket.buffer(), function in _IN_16_BITS)
-        future = function(state, bucket)
-        if function is quantized_hook:
-            self._wrappers.report_traffic(state._connection.log)
-        if self._first_gradients is not None:
-            self._wrappers.count_gradients(self._first_gradients.take_bytes())
-        return future
+        return function(state, bucket)
 
     def _forget_choice(self) -> None:
         """Choose again at the next bucket; all ranks do so between the same two backward passes."""
@@ -191,7 +182,6 @@ class Wrappers:
         self.job = job
         self.constructions = 0
         self.parameters: Any = WeakIdKeyDictionary()
-        self._gradient_bytes = 0
         self._construction: Construction | None = None
 
     def holding(self, parameters: Sequence[Tensor]) -> list[PrefixedHook]:
@@ -251,21 +241,3 @@ class Wrappers:
         if self._construction is not None:
             tensors = self._construction.to_broadcast(tensors, group)
         return original(group, tensors, *args, **kwargs) if tensors else None
-
-    def count_gradients(self, size: int) -> None:
-        """Count bytes of gradients that have crossed between the workers before local steps."""
-        self._gradient_bytes += size
-
-    def count_all_reduce(self, flat: Tensor, is_in_16_bits: bool) -> None:
-        """Count what this rank sends when DDP averages a bucket over all ranks."""
-        ranks = dist.get_world_size()
-        if flat.is_sparse:
-            self._gradient_bytes += (ranks - 1) * (flat._indices().nbytes + flat._values().nbytes)
-        else:
-            size = 2 * flat.numel() if is_in_16_bits else flat.nbytes
-            self._gradient_bytes += 2 * (ranks - 1) * size // ranks
-
-    def report_traffic(self, log: RunLog) -> None:
-        """Add to a summary what DDP itself has sent since the last call."""
-        log.count_ddp(self._gradient_bytes)
-        self._gradient_bytes = 0

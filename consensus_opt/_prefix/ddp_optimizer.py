@@ -182,4 +182,3 @@ class _OptimizerOfDDP(HiddenOptimizer):
                 workers.inventory.keep_local([])  # it may hold more parameters now
                 self.reset_memory()
                 workers.expect_averaged_gradients()
-        self._wrappers.report_traffic(workers.monitor.log)

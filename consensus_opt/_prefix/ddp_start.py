@@ -68,7 +68,6 @@ class FirstGradients:
 
     def __init__(self, ddp: Any, replica_size: ReplicaSize, is_frugal: bool) -> None:
         workers = between_workers(None, replica_size, None)
-        self._ranks_per_worker = workers.inside.size if workers else 1
         self._exchange = Exchange.of(quantized_gradients())
         values = sum(each.numel() for each in ddp._module_parameters if each.requires_grad)
         self._exchange.frugal_values = FRUGAL_PASSES * values if is_frugal else 0
@@ -80,12 +79,6 @@ class FirstGradients:
     def average(self, bucket: Any) -> Any:
         """Start to average a bucket, and return its future."""
         return self._buckets.average(bucket)
-
-    def take_bytes(self) -> int:
-        """Return about what this rank's worker has sent to the others since the last call."""
-        sent = self._exchange.bytes_sent
-        self._exchange.bytes_sent = 0
-        return sent * self._ranks_per_worker
 
     def close(self) -> None:
         """Close the connections; all ranks call it between two backward passes."""

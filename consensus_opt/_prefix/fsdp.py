@@ -30,7 +30,6 @@ from consensus_opt.backends import process_groups
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import after_import, wrap
 from consensus_opt.rounds.engine import Engine
-from consensus_opt.rounds.monitoring.run_log import RunLog
 
 _PACKAGE = "torch.distributed.fsdp._fully_shard"
 
@@ -58,7 +57,6 @@ class ShardedModels:
         self._meshes: dict[tuple[Any, ...], DeviceMesh] = {}
         self._frozen = FrozenGroups()
         self._may_differ: WeakSet[Any] = WeakSet()
-        self._gradient_bytes = 0
 
     def add(self, original: Any, state: Any, modules: Any, *args: Any, **kwargs: Any) -> None:
         """Remember the modules of one call of ``fully_shard``."""
@@ -188,24 +186,12 @@ class ShardedModels:
         self._frozen.prepare_step(optimizer)
         return fsdp_optimizer.adopt(self, optimizer)
 
-    # ------------------------------------------------------------------ bytes
-
     def _reduce(self, names: Signature, original: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Count what this rank sends when HSDP all-reduces a group's gradients."""
+        """Precede the reduction of a group's gradients."""
         given = names.bind(*args, **kwargs).arguments
-        if given["all_reduce_group"] is not None and given["all_reduce_grads"]:
-            replicas = given["all_reduce_group"].size()
-            dtype = given["reduce_dtype"] or given["unsharded_grads"][0].dtype
-            values = sum(each.padded_sharded_param_size.numel() for each in given["fsdp_params"])
-            self._gradient_bytes += 2 * (replicas - 1) * values * dtype.itemsize // replicas
         if self._meshes and self.job.options.replica_size == 1:
             _divide_once(given)
         return original(**given)
-
-    def report_traffic(self, log: RunLog) -> None:
-        """Add to a summary what FSDP itself has sent between the replicas since the last call."""
-        log.count_ddp(self._gradient_bytes)
-        self._gradient_bytes = 0
 
 
 def _divide_once(given: dict[str, Any]) -> None:

@@ -27,7 +27,6 @@ from consensus_opt.integrations.fsdp_gradients import (
 )
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step
-from consensus_opt.rounds.monitoring.run_log import RunLog
 from consensus_opt.transports.tensors import local
 
 _OTHER_PARALLELISM = (
@@ -44,7 +43,6 @@ class Models(Protocol):
 
     def roots(self) -> list[nn.Module]: ...
     def allows(self, offload_policy: Any) -> bool: ...
-    def report_traffic(self, log: RunLog) -> None: ...
 
 
 def adopt(models: Models, optimizer: Optimizer) -> HiddenOptimizer | None:
@@ -192,12 +190,6 @@ class _OptimizerOfFSDP(HiddenOptimizer):
         shards = transport_along(mesh, 1)
         options = {"model": model, "transport": replicas, "shards": shards, "engine": engine}
         super().__init__(job, engine.optimizer, job.options.method, **options)
-        self._sharded_models = models
-        self.register_step_pre_hook(self._report_traffic)
-
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _report_traffic(self, *_: Any) -> None:
-        self._sharded_models.report_traffic(self.workers.monitor.log)
 
 
 class _QuantizingOptimizer(_OptimizerOfFSDP):
@@ -225,6 +217,5 @@ class _QuantizingOptimizer(_OptimizerOfFSDP):
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_update(self, *_: Any) -> None:
         if self._open_step is not None:
-            self._report_traffic()
             self.workers.after_update(self._open_step)
             self._open_step = None

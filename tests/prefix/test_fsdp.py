@@ -167,7 +167,7 @@ def with_quantized_gradients(rank: int) -> None:
     assert "consensus" not in str(optimizer.state_dict()["param_groups"])
     padded_shard = sum((len(p) + 1) // 2 * p[0].nbytes for p in network().parameters())
     summary = hidden(optimizer).summary()
-    assert summary["gradient_bytes"] == padded_shard
+    assert summary["link_bytes"] > 2 * (summary["bytes_sent"] + padded_shard)  # the first step's
     assert summary["ddp_bytes"] == pytest.approx(STEPS * padded_shard, rel=0.03)
     assert summary["bytes_sent"] < 0.5 * summary["ddp_bytes"]
 
@@ -345,7 +345,7 @@ def with_special_cases(rank: int) -> None:
     optimizer = SGD(model.parameters())
     train(model, optimizer, steps=range(1))
     assert are_identical(model)
-    assert hidden(optimizer).summary()["gradient_bytes"] == 2 * len(whole(model))
+    assert hidden(optimizer).summary()["link_bytes"] > 2 * len(whole(model))
 
     # The second optimizer cannot take local steps, after the first has begun with them.
     model = sharded()

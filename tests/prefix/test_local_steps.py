@@ -7,7 +7,7 @@ import gc
 import io
 import json
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, redirect_stderr
 from pathlib import Path
 from typing import Any
@@ -26,8 +26,9 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer, quantized_gradients
 from consensus_opt._advice import DIVERGING_RANKS
-from consensus_opt._prefix import notices, patches
+from consensus_opt._prefix import notices, patches, script_calls
 from consensus_opt._prefix.options import Options, read_method
+from consensus_opt.backends import traffic
 from consensus_opt.cli import main
 from tests.support.harness import run_ranks
 from tests.support.launchers import Checks, run_checks
@@ -176,22 +177,29 @@ def rank_0_may_evaluate_and_save_alone(rank: int) -> None:
     assert torch.equal(state_of(ddp), expected())
 
 
+def sent_by(call: Callable[..., object], *args: Any, **kwargs: Any) -> int:
+    """Return the bytes that the prefix counts for torch's own collectives in a call."""
+    with mock.patch.object(script_calls, "traffic", wraps=traffic) as counter:
+        call(*args, **kwargs)
+    return sum(each.args[1] for each in counter.count.call_args_list)
+
+
 @CHECKS.add
 def the_summary_counts_what_ddp_has_sent(rank: int) -> None:
     def averaged_bytes(hook: Any, passes: int, skips: bool) -> float:
         ddp = DDP(network())
         ddp.register_comm_hook(None, hook)
         optimizer = adam(ddp)
+        in_backward = 0
         for step in range(STEPS):
             optimizer.zero_grad()
             for part in range(passes):
                 with ddp.no_sync() if skips and part < passes - 1 else nullcontext():
-                    loss_of(ddp, passes * step + part).backward()
+                    in_backward += sent_by(loss_of(ddp, passes * step + part).backward)
             optimizer.step()
         assert_ended_in_mean(ddp)
-        found = hidden(optimizer).summary()
-        assert found["link_bytes"] > found["bytes_sent"]  # by the final average and the headers
-        return found["gradient_bytes"]
+        assert hidden(optimizer).summary()["link_bytes"] > in_backward + MODEL_BYTES
+        return in_backward
 
     assert averaged_bytes(default_hooks.allreduce_hook, 3, skips=True) == MODEL_BYTES
     assert averaged_bytes(default_hooks.allreduce_hook, 3, skips=False) == 3 * MODEL_BYTES
@@ -254,9 +262,9 @@ def a_script_may_rebuild_ddp_and_its_optimizer(rank: int) -> None:
         train(DDP(model), optimizer, steps=range(3))
         model[0].requires_grad_(True)
         optimizer = optimizer if keeps_optimizer else adam(model)
-        train(DDP(model), optimizer, steps=range(3, STEPS))
+        sent = sent_by(train, DDP(model), optimizer, steps=range(3, STEPS))
         assert_ended_in_mean(model)
-        assert MODEL_BYTES <= hidden(optimizer).summary()["gradient_bytes"] < 2 * MODEL_BYTES
+        assert MODEL_BYTES <= sent < 2 * MODEL_BYTES
 
 
 @CHECKS.add
@@ -452,7 +460,7 @@ def test_it_is_bitwise_the_edited_script_and_its_records_can_be_drawn(
     run_ranks(4, beside_our_lines, method, size, records)
     lines = list(map(json.loads, records.read_text().splitlines()))
     assert {(each["rank"], each["workers"]) for each in lines} == {(0, 4 // size)}
-    assert sum(each["gradient_bytes"] for each in lines) == MODEL_BYTES * 3 / 2 / size
+    assert not any(each["gradient_bytes"] for each in lines)
     assert main(["report", str(records), f"--out={tmp_path}/report.png"]) == 0
     assert method.partition("(")[0] in capsys.readouterr().out
 

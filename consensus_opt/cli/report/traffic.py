@@ -26,8 +26,7 @@ def finding(run: Run) -> Finding:
     if ddp > 0:
         text += f", {percent(sent / ddp)} of the {scaled(ddp, 'B')} that DDP would have sent"
     averaged = np.nansum(rounds["gradient_bytes"])
-    in_first_steps = len(np.unique(rounds["started"])) * rounds["ddp_step_bytes"].max()
-    if averaged > in_first_steps:
+    if averaged > len(np.unique(rounds["started"])) * rounds["ddp_step_bytes"].max():
         text += (
             f". That includes {scaled(averaged, 'B')} of gradients that were the same on all "
             "workers: remove the all-reduce that the script still makes, or give each rank its own "

@@ -121,8 +121,6 @@ class RunLog:
         self._gradient_bytes = 0
         self._recorded_gradient_bytes = 0
         self._local_ddp_bytes = 0  # DDP's bytes in the steps whose gradients were seen to differ
-        # What only consensus-opt run counts.
-        self._ddp_gradient_bytes = 0
         # Times.
         self._started = 0.0  # by the wall clock; the others are by the monotonic one
         self._began = 0.0
@@ -196,11 +194,6 @@ class RunLog:
         self._print(logging.INFO, line)
         self._decision = line
 
-    @property
-    def waited(self) -> float:
-        """The seconds that this process has lost to waiting for communication."""
-        return self._waited
-
     def set_rank(self, job: JobDescription) -> None:
         """Decide whether this process prints."""
         self._is_rank_0 = job.is_rank_0
@@ -246,16 +239,6 @@ class RunLog:
             self._next_progress = seconds + min(seconds, _PROGRESS_INTERVAL)
             self._print_progress(logging.INFO)
 
-    def count_ddp(self, gradient_bytes: int) -> None:
-        """Count the gradients that DDP itself has sent between the workers."""
-        self._ddp_gradient_bytes += gradient_bytes
-
-    @property
-    def _averaged_bytes(self) -> int:
-        """The bytes of averaged gradients; those that were inferred include the counted ones."""
-        counted = self._ddp_gradient_bytes // self._job.ranks_per_node  # a ring leaves a node once
-        return max(self._gradient_bytes, counted)
-
     def _count_gradients(self, are_averaged: bool | None) -> int:
         """Return the bytes of averaged gradients since the last record, at DDP's size.
 
@@ -268,8 +251,8 @@ class RunLog:
             unseen = (gradient_sample.INTERVAL + 1) * self._ddp_step_bytes
             local = self._ddp_bytes - self._gradient_bytes - unseen
             self._local_ddp_bytes = max(self._local_ddp_bytes, local)
-        new = self._averaged_bytes - self._recorded_gradient_bytes
-        self._recorded_gradient_bytes = self._averaged_bytes
+        new = self._gradient_bytes - self._recorded_gradient_bytes
+        self._recorded_gradient_bytes = self._gradient_bytes
         return new
 
     def add(
@@ -345,12 +328,12 @@ class RunLog:
         if latest_logs(1) == [self]:
             self._final_bytes += self._take_traffic()
         # No backend sees the replays of a CUDA graph, or a transport of the user's own.
-        payload = (self.bytes_sent + self._averaged_bytes) * self._job.ranks_per_worker
+        payload = (self.bytes_sent + self._gradient_bytes) * self._job.ranks_per_worker
         found: dict[str, float | None] = {
             "rounds": self._rounds,
-            "bytes_sent": self.bytes_sent + self._averaged_bytes,
+            "bytes_sent": self.bytes_sent + self._gradient_bytes,
             "link_bytes": max(payload, self._link_bytes + self._final_bytes),
-            "gradient_bytes": self._averaged_bytes or None,
+            "gradient_bytes": self._gradient_bytes or None,
             "ddp_bytes": self._ddp_bytes,
             "wait_share": min(1.0, self._waited / seconds) if seconds > 0 else 0.0,
         }

@@ -13,6 +13,8 @@ _HEALTHY = 2.5
 """A multiple of the target. Control itself allows up to ``BLOCKING_TARGET ** 2``, or 2.25."""
 _FORWARD = 1 / 3
 """The share of a step before its backward pass, behind which DDP can hide no message."""
+_LEAST_PROBED = 10**6
+"""For fewer bytes of gradients, the probe shows the link's latency more than its speed."""
 _MUCH, _LONG_ENOUGH = 0.25, 10.0
 """Waiting for this share of the time gets advice, in a run of at least these seconds."""
 
@@ -68,8 +70,9 @@ class Summary(NamedTuple):
         if self.bandwidth is None:
             return f"{text} There is no estimate for plain DDP, because no link was measured."
         ddp = max(self.computed, _FORWARD * self.computed + self.ddp_bytes / self.bandwidth)
-        link = f"this link of {_number(8 * self.bandwidth / 1e6)} Mbit/s"
-        return f"{text} Plain DDP would take about {_duration(ddp)} on {link}."
+        is_telling = self.ddp_bytes >= _LEAST_PROBED * self.steps
+        speed = f" of {_number(8 * self.bandwidth / 1e6)} Mbit/s" * is_telling
+        return f"{text} Plain DDP would take about {_duration(ddp)} on this link{speed}."
 
     def link(self) -> str:
         """Compare all bytes that have left the worker with those of DDP."""
