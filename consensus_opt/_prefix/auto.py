@@ -1,7 +1,6 @@
 """``consensus-opt run --method auto``: the guarantees follow the method that the job chooses.
 
-Identical workers need none. So the supervisor is made only when the job takes local steps. Until
-then the script's hooks still count the steps, so that they can tell its evaluations at once.
+Identical workers need none. So the supervisor is made only when the job takes local steps.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ class AutoFollower:
         job: The job, which may fall back on quantized gradients.
         optimizer: Its hook keeps this object alive.
         followed: Has the optimizer's supervisor, once there is one.
-        make_supervisor: Makes that, for the optimizer's number if it has had steps; collective.
+        make_supervisor: Makes that; collective.
     """
 
     def __init__(
@@ -38,12 +37,11 @@ class AutoFollower:
         job: _Job,
         optimizer: ConsensusOptimizer,
         followed: Followed,
-        make_supervisor: Callable[[int | None], Supervisor],
+        make_supervisor: Callable[[], Supervisor],
     ) -> None:
         self._job = job
         self._followed = followed
         self._make_supervisor = make_supervisor
-        self._number = next(supervision.NUMBERS)
         self._has_stepped = False
         self._clock = optimizer.clock
         optimizer.register_step_post_hook(self._after_step)
@@ -53,8 +51,6 @@ class AutoFollower:
         only_accumulates = optimizer.clock == self._clock  # as DeepSpeed's engine may
         if optimizer.method.auto is None or only_accumulates:
             return
-        if self._followed.supervisor is None:
-            self._job.script.note_step(self._number, is_first=not self._has_stepped)
         self._has_stepped = True
         self._clock = optimizer.clock
         optimizer._defer(partial(self._follow, optimizer, optimizer._keeper))
@@ -79,9 +75,9 @@ class AutoFollower:
             log = optimizer.workers.monitor.log
             if self._has_stepped:
                 log.start_note = ""  # the start line has been printed
-                supervisor = self._make_supervisor(self._number)
+                supervisor = self._make_supervisor()
                 say_on_rank_0(f"The workers now take local steps. {log.start_note}".strip())
             else:
-                supervisor = self._make_supervisor(None)
+                supervisor = self._make_supervisor()
             self._job.training.supervise(self._followed, supervisor)
         return self._followed.supervisor

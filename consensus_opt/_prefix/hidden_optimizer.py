@@ -22,7 +22,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt._prefix.distributed_checkpoint import ask_for_clock
 from consensus_opt._prefix.job import PrefixedJob
-from consensus_opt.integrations.replicas import compute_gradients_first
+from consensus_opt.integrations.replicas import with_closure_run
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer, state_dicts
 from consensus_opt.optimizer.connection import Connection
@@ -51,7 +51,6 @@ class HiddenOptimizer(ConsensusOptimizer):
             for each in {optimizer, *_sharing_groups(optimizer)}:
                 each.register_state_dict_post_hook(self._add_clock)
         optimizer.register_load_state_dict_post_hook(self._after_load)
-        compute_gradients_first(self)
         job.follow(self)
 
     def _add_clock(self, _: Optimizer, state: dict[str, Any]) -> dict[str, Any]:
@@ -126,6 +125,7 @@ class _Steps:
         with patched(self._thread, is_in_step=True):
             if hidden is None:
                 return original(optimizer, *args, **kwargs)
+            kwargs = with_closure_run(hidden, kwargs) if hidden.workers.has_rounds else kwargs
             with _unwrapped(optimizer) as scaling:
                 return hidden.step_scaled(scaling, *args, **kwargs)
 
@@ -157,7 +157,8 @@ class _Steps:
             ask_for_clock(optimizer)
             return None
         for adopt in self._adopters:
-            hidden = adopt(optimizer)
+            with self._job.script.own_weights():
+                hidden = adopt(optimizer)
             if hidden is not None:
                 self._hidden[optimizer] = ref(hidden)
                 return hidden

@@ -177,9 +177,9 @@ class PrefixedJob:
             return None
         self._logs.add(workers.monitor.log, workers.diagnostics)
 
-        def make_supervisor(number: int | None = None) -> Supervisor:
+        def make_supervisor() -> Supervisor:
             written = weights or Weights(optimizer.models)
-            supervisor = Supervisor(self, optimizer, connect, written, number)
+            supervisor = Supervisor(self, optimizer, connect, written)
             on_supervised()
             return supervisor
 

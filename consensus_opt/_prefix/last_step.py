@@ -123,8 +123,8 @@ class Training:
         """Average the workers after an early stop, unless they hold one model; collective."""
         for supervisor, progress in (self._in_loop or {}).items():
             common_model = supervisor.common_model
-            if progress.needs_average and common_model.is_enabled:
-                common_model.hide()
+            if progress.needs_average:
+                supervisor.hide()
                 if workers_differ(supervisor.optimizer.workers):
                     _average(supervisor.optimizer, supervisor)
                 common_model.note_equal()
@@ -153,7 +153,7 @@ class Training:
         progress = followed.progress
         followed.supervisor = supervisor
         is_gossip = supervisor.optimizer.method.topology is not None
-        progress.has_common_model = supervisor.common_model.is_enabled and not is_gossip
+        progress.has_common_model = not is_gossip
         supervisor.may_skip = partial(_may_skip, progress, supervisor)
         hooks: Any = supervisor.optimizer._optimizer_step_post_hooks
         hooks.move_to_end(followed.hook)  # the last step's average comes after the supervisor

@@ -25,7 +25,6 @@ class Options:
         total_steps: The number of optimizer steps of the whole training, if it is given.
         records: The path of the file for ``consensus-opt report``, if it is given.
         to_plain: Whether the job only converts its checkpoint for plain DeepSpeed.
-        has_common_model: Whether a script with local steps evaluates and saves a common model.
     """
 
     text: str
@@ -34,7 +33,6 @@ class Options:
     total_steps: int | None
     records: str | None
     to_plain: bool = False
-    has_common_model: bool = True
 
     @classmethod
     def parse(cls, text: str) -> Options:
@@ -55,7 +53,6 @@ class Options:
             total_steps=int(values["total-steps"]) if "total-steps" in values else None,
             records=records or None,
             to_plain="to-plain" in values,
-            has_common_model=values.get("common-model") != "no",
         )
 
     @property

@@ -70,7 +70,7 @@ def start(options: str, earlier: PrefixedJob | None = None) -> PrefixedJob:
         return job
     adopters = _patch_engines(job)
     if job.options.has_local_steps:
-        job.script.install(job.options.has_common_model)
+        job.script.install()
         NORMS.install()
         frameworks.install(job)
         distributed_checkpoint.install()

@@ -65,12 +65,6 @@ except ValueError as error:
     help="Warn if the workers' parameters differ.  [default: on]",
 )
 @click.option(
-    "--common-model/--no-common-model",
-    default=True,
-    help="With local steps, let all ranks evaluate and save one model, and not each worker its "
-    "own.  [default: on]",
-)
-@click.option(
     "--to-plain",
     is_flag=True,
     help="Do not train, but convert the ZeRO checkpoint from which COMMAND resumes, so that "
@@ -83,7 +77,6 @@ def run(
     records: str | None,
     replica_size: int | None,
     check_identical: bool,
-    common_model: bool,
     to_plain: bool,
     command: tuple[str, ...],
 ) -> None:
@@ -102,8 +95,6 @@ def run(
     options = f"replica-size={replica_size or 'auto'}"
     if not check_identical:
         options += ",check-identical=no"
-    if not common_model:
-        options += ",common-model=no"
     if to_plain:
         options += ",to-plain=yes"
     if method is not None:

@@ -95,22 +95,29 @@ def compute_gradients_first(optimizer: ConsensusOptimizer) -> None:
     """Under streaming, run a closure before the step, such as Lightning's with ``training_step``.
 
     Inside the step it would wait for the round in flight, and see rescaled Adam hyperparameters.
+    """
+    optimizer.register_step_pre_hook(_run_closure)
+
+
+def _run_closure(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    return (
+        (args, with_closure_run(optimizer, kwargs)) if optimizer.method.adds_differences else None
+    )
+
+
+def with_closure_run(optimizer: ConsensusOptimizer, kwargs: dict[str, Any]) -> dict[str, Any]:
+    """Run a step's closure, and return keywords whose closure only repeats its loss.
+
     Only torch's own optimizers are known to call a closure exactly once, before the update.
     """
     inner = optimizer.inner
     is_from_torch = type(inner).__module__.startswith("torch.optim.")
-    calls_it_once = is_from_torch and not isinstance(inner, torch.optim.LBFGS)
-    if calls_it_once:
-        optimizer.register_step_pre_hook(_run_closure)
-
-
-def _run_closure(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     closure = kwargs.get("closure")
-    if closure is None or not optimizer.method.adds_differences:
-        return None
+    if closure is None or not is_from_torch or isinstance(inner, torch.optim.LBFGS):
+        return kwargs
     with torch.enable_grad():
         loss = closure()
-    return args, kwargs | {"closure": lambda: loss}
+    return kwargs | {"closure": lambda: loss}
 
 
 @contextmanager

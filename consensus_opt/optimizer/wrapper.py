@@ -29,6 +29,8 @@ class Wrapper(torch.optim.Optimizer):
 
     _step_supports_amp_scaling = True
     _forwards_methods = False
+    _after_all: Callable[[], None] | None = None
+    """Follows each step, its hooks, and what those have deferred."""
 
     def _wrap(self, optimizer: Any) -> None:
         super().__init__(optimizer.param_groups, getattr(optimizer, "defaults", {}))
@@ -64,6 +66,8 @@ class Wrapper(torch.optim.Optimizer):
             if "_deferred" in own:
                 for action in own.pop("_deferred"):
                     action()
+            if self._after_all is not None:
+                self._after_all()
             return result
 
         return step

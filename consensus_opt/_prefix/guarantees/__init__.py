@@ -6,11 +6,12 @@ engines: ``ScriptHooks`` sees what the script does, and a ``Supervisor`` surroun
 ===========================================  ====================================================
 guarantee                                    files
 ===========================================  ====================================================
-All ranks evaluate and save one model.       ``common_model.py``, ``passes.py``, ``writes.py``,
-                                             ``calls.py``, ``statistics.py``
+All ranks read one model.                    ``calls.py``, ``passes.py`` and ``touches.py`` see a
+                                             use; ``common_model.py`` and ``writes.py`` serve it
+All ranks get the same gradient norm.        ``norms.py``
 All ranks skip a bad step together.          ``bad_steps.py``
 Buffers get rank 0's values.                 ``buffers.py``
-What needs averaged gradients gets them.     ``obstacles.py``, ``collectives.py``
+What needs averaged gradients gets them.     ``obstacles.py``, ``averages.py``, ``collectives.py``
 Ranks do not wait for each other for ever.   ``watchdog.py``
 ===========================================  ====================================================
 

@@ -36,7 +36,9 @@ class OutermostCalls:
         depth: The number of calls and of ``nested`` blocks that it is in.
     """
 
-    def __init__(self, begin: Callable[[nn.Module, Any], None], end: Callable[[], None]) -> None:
+    def __init__(
+        self, begin: Callable[[nn.Module], None], end: Callable[[nn.Module, Any], None]
+    ) -> None:
         self.thread = threading.get_ident()
         self.depth = 0
         self._begin = begin
@@ -77,20 +79,20 @@ class OutermostCalls:
             else:
                 hooks[self._global.id] = self._hook
 
-    def _enter(self, module: nn.Module, arguments: Any) -> None:
+    def _enter(self, module: nn.Module, _: Any) -> None:
         if not is_dynamo_compiling() and self.is_own_thread:
-            self._open(module, arguments)
+            self._open(module)
 
     def _enter_again(self, *_: Any) -> None:
         if not is_dynamo_compiling() and self.is_own_thread and self._open_calls:
             self._open_calls += 1
 
-    def _leave(self, *_: Any) -> None:
+    def _leave(self, module: nn.Module, _: Any, outputs: Any) -> None:
         if not is_dynamo_compiling() and self.is_own_thread and self._open_calls:
-            self._close()
+            self._close(module, outputs)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _open(self, module: nn.Module, arguments: Any) -> None:
+    def _open(self, module: nn.Module) -> None:
         if is_traced():
             return
         self._remove_temporary_hooks()
@@ -101,17 +103,17 @@ class OutermostCalls:
             nn.Module.register_forward_hook(module, WeakHook(self._leave), always_call=True),
             nn.Module.register_forward_pre_hook(module, WeakHook(self._enter_again)),
         ]
-        self._begin(module, arguments)
+        self._begin(module)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _close(self) -> None:
+    def _close(self, module: nn.Module, outputs: Any) -> None:
         self._open_calls -= 1
         if self._open_calls:
             return
         # After an error torch iterates over the forward hooks themselves, so that one has to stay.
         self._remove_temporary_hooks(keep=0 if sys.exc_info()[0] is None else 1)
         self.change_depth(-1)
-        self._end()
+        self._end(module, outputs)
 
     def _remove_temporary_hooks(self, keep: int = 0) -> None:
         while len(self._temporary) > keep:

@@ -1,86 +1,99 @@
 """Puts the workers' common model in the place of this worker's own, while a script looks at it.
 
 That is no collective call, so one rank may do it alone. The worker's own weights return before the
-next training pass, bitwise. A tensor that the script has changed since keeps its new values.
+next training pass, bitwise, and with the script's writes.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 from weakref import ref
 
 import torch
 from torch import Tensor, nn
 
+from consensus_opt._prefix.guarantees import obstacles
 from consensus_opt._prefix.guarantees.reads import Reads
 from consensus_opt._prefix.guarantees.statistics import Statistics
 from consensus_opt._prefix.guarantees.weights import Weights, storage_of
-from consensus_opt._prefix.guarantees.writes import ScriptWrites, unwritten
-from consensus_opt._prefix.notices import say, say_on_rank_0
+from consensus_opt._prefix.guarantees.writes import (
+    COPIES_IN,
+    Call,
+    UnseenWrites,
+    Weight,
+    fingerprint,
+)
+from consensus_opt._prefix.notices import say
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.mean_model.modes import Modes
 from consensus_opt.optimizer.views import Workers
 from consensus_opt.patching import WeakHook
 from consensus_opt.rounds._common import CommonValues
 from consensus_opt.rounds.mean_on_request import Mean, MeanOnRequest, Offer
-from consensus_opt.transports.tensors import bits_of, overwrite, without_autocast
+from consensus_opt.transports.tensors import without_autocast
 
-_REWRITTEN = (
-    "The script writes weights between its steps, and the common model would hide that. So each "
-    "rank evaluates and saves its own values of those weights, and the ranks' results may differ."
-)
-
-
-class _Swapped(NamedTuple):
-    """A tensor that holds its common values, and the copy of this worker's own."""
-
-    tensor: Tensor
-    common: Tensor
-    own: Tensor
+_COPIES_OUT = {"clone", "cpu", "numpy", "__deepcopy__", "__reduce_ex__"}
+"""With these a script takes a snapshot, weight by weight."""
+_HABIT, _PAUSE = 3, 16
+"""So many writes to a weight, with at most so many steps between two, are a habit."""
 
 
 class CommonModel:
     """The common model of one optimizer's parameters. It outlives the optimizer, in the model.
 
     Attributes:
-        is_enabled: Whether it ever takes the worker's place.
         mean: Fetches the workers' mean, and serves this worker's part of it.
         is_current: False once a later optimizer has taken over the parameters.
+        watched: The weights whose uses can be seen.
+        obstacle: Why the rule has not held on this rank, if so.
+        written: A checksum of the script's writes so far; it may be on a GPU.
     """
 
     def __init__(
         self, optimizer: ConsensusOptimizer, weights: Weights, statistics: Statistics
     ) -> None:
-        self.is_enabled = False
-        self.is_current = True
+        self.is_current = False
         self.weights = weights
         self.statistics = statistics
         self.mean = MeanOnRequest()
+        self.watched: list[Tensor] = []
+        self.obstacle = ""
+        self.written: Any = 0
         self._reads = Reads()
         self._method = optimizer.method
         self._optimizer = ref(optimizer)
         self._models = list(optimizer.models)
         self._modules = {id(each): each for model in self._models for each in model.modules()}
-        self._writes = ScriptWrites()
+        self._merges_in_eval = bool(Modes(self._models).written)
+        self._tensors: list[Tensor] = []
+        self._positions: dict[int, int] = {}
+        self._searched: list[Tensor] | None = None  # in the order of the method's own checksums
+        self._unseen = UnseenWrites()
         self._source: CommonValues | None = None
         self._values: list[Tensor] | None = None  # converted ahead, or the true mean
         self._values_age = 0
         self._is_exact = False  # whether those are the true mean
         self._step = 0
         self._renewals = 0
-        self._swapped: list[_Swapped] | None = None
-        self._shown: Mean | None = None
-        self._has_new_writes = False
+        self._series: dict[tuple[int, str], tuple[int, int]] = {}  # last step, and length
+        self._new_write_at = -math.inf
+        # What follows holds until the next step. The keys of the first are means, or None.
+        self._common: dict[int, list[Tensor] | None] = {}
+        self._used: dict[int, Weight] = {}
+        self._lasting: dict[int, tuple[Call, ...]] | None = None
+        self._statistics: tuple[Mean | None, list[Weight]] | None = None
+        self._is_shown = False
         self._set_aside: dict[int, Tensor] = {}
         optimizer.mean_model.set_aside = self._set_aside
         self._hooks = ExitStack()
 
-    def enable(self) -> None:
-        """Begin to serve evaluations, for as long as the model lives."""
-        self.is_enabled = True
+    def _attach(self) -> None:
+        """Live for as long as the model does."""
+        self.is_current = True
         layers = (m for m in self._modules.values() if list(m.parameters(recurse=False)))
         holder: Any = next((m for m in layers if not isinstance(m, torch.jit.ScriptModule)), None)
         if holder is not None:
@@ -92,16 +105,13 @@ class CommonModel:
         if self._source is not None:
             rows = self._source.rows()
             self._source = self._source._replace(rows=lambda: rows)
-        if self.lacks_mean:
             self._offer()
 
     def retire(self) -> None:
         """Free the common model, because the weights no longer follow from it."""
         self.hide()
+        self.note_equal()
         self.is_current = False
-        self._source = None
-        self._values = None
-        self.mean.withdraw()
         self._hooks.close()
 
     def retire_if_within(self, parameters: Iterable[Tensor]) -> None:
@@ -120,54 +130,98 @@ class CommonModel:
         """Whether the method has common values at present."""
         return self._source is not None and self._source.rows() is not None
 
-    def holds(self, module: nn.Module) -> bool:
-        """Tell whether this module is a part of the model."""
-        return id(module) in self._modules
+    @property
+    def is_available(self) -> bool:
+        """Whether it may take the worker's place now."""
+        return self._source is not None and not getattr(self._optimizer(), "_is_stepping", False)
+
+    def is_in(self, module: nn.Module) -> bool:
+        """Tell whether this module holds a part of the model."""
+        return any(id(each) in self._modules for each in module.modules())
 
     # ------------------------------------------------------------------ around a step
 
+    def begin_training(self) -> None:
+        """Take note of a training pass. Later writes, as SAM's, are the optimizer's business."""
+        if self._lasting is None:
+            self._lasting = {key: each.writes for key, each in self._used.items()}
+            self._unseen.are_found([])
+
     def before_step(self) -> None:
-        """Give the step the worker's own weights."""
+        """Give the step the worker's own weights, and take stock of the writes since the last."""
         self.hide()
-        self._writes.before_step()
+        if self._used:
+            self.statistics.note()  # a teacher in training mode may have come last
+        for key, weight in self._used.items():
+            writes = weight.writes if weight.is_replaced else (self._lasting or {}).get(key, ())
+            self.written = sum(map(fingerprint, writes), self.written)
+            for kind in {(key, each.name) for each in writes}:
+                last, length = self._series.get(kind, (0, 0))
+                length = length + 1 if self._step - last <= _PAUSE else 1
+                self._series[kind] = self._step, length
+                replaces = kind[1] in COPIES_IN and weight.is_replaced and weight.is_read
+                if length < _HABIT or replaces:
+                    self._new_write_at = self._step
+                if length >= _HABIT and replaces:
+                    self.obstacle = obstacles.REPLACES
+        self._end_turn()
+
+    def _end_turn(self) -> None:
+        self._common = {}
+        self._used = {}
+        self._lasting = None
+        self._statistics = None
+        self._is_shown = False
+        with self.mean.changing():
+            self._set_aside.clear()
 
     def after_step(self, workers: Workers, step: int, is_due: bool) -> None:
         """Follow the new values; a collective conversion of them happens only if it ``is_due``."""
         self._method = workers.method
         self._step = step
-        self._has_new_writes = False
-        was_retired = not self.is_current
-        self.is_current = True
-        if not self.is_enabled:
-            return
-        if was_retired:
-            self.enable()
+        if not self.is_current:
+            self._attach()
         is_stale = is_due or self._is_exact  # the true mean serves for one step only
         self._source = source = workers.common_values()
         self._is_exact = False
-        self._writes.note(self.weights.tensors(source.x), workers.writes)
+        self._follow(self.weights.tensors(source.x), workers.writes)
         self._values_age += 1
         with self.mean.changing():
+            self.mean.withdraw()
             if not self.weights.needs_all_shards:
                 self._values = None
+                self._values_age = 0
             elif is_stale or self._values is None:
-                self.mean.withdraw()
                 self._values = None  # so that only one of them takes memory at a time
                 self._values = self._converted(source.rows())
                 self._values_age = 0
             self._offer()
 
+    def _follow(self, tensors: list[Tensor], search: Any) -> None:
+        if tensors is not self._tensors:
+            self._tensors = tensors
+            self._positions = {id(each): position for position, each in enumerate(tensors)}
+            self._searched = None
+            self.watched = tensors if self.weights.has_whole_tensors else []
+        if self._searched is None and search.source is not None:
+            searched = list(search.source.named.values())
+            self._searched = searched if set(map(id, searched)) == self._positions.keys() else []
+        self._unseen.note(self._searched or tensors, search.sums if self._searched else None)
+
     def renew(self, workers: Workers, step: int) -> None:
         """Follow weights that all ranks have got outside of a step; collective."""
+        self.hide()
+        self._end_turn()
         self._renewals += 1
         self.after_step(workers, step, is_due=True)
+        self._unseen.note(self._searched or self._tensors, None)
 
     def _offer(self) -> None:
         """Offer the weights themselves, if a rank cannot derive them from the masters alone."""
         assert self._source is not None
         tensors, base = self._source.x.tensors, self._source.rows
         if self.weights.needs_all_shards:
-            tensors = self.weights.tensors(self._source.x)
+            tensors = self._tensors
             base = partial(_own_rows, self._values or [], {})
         rows = partial(_own_rows, tensors, self._set_aside)
         self.mean.offer(Offer(self._step + self._renewals, rows, base, self.statistics.own))
@@ -178,9 +232,8 @@ class CommonModel:
         if self._source is not None:
             values = self._converted(rows)
             self._values = values and [each.cpu() for each in values]
-            self._values_age = 0
-            self._source = self._source._replace(age=0)
             self._is_exact = True
+            self._common = {}
             self.mean.withdraw()
 
     def note_equal(self) -> None:
@@ -190,58 +243,95 @@ class CommonModel:
 
     def forget(self) -> None:
         """Keep the weights that are in place, and show no others before the next step."""
-        self._swapped = None
-        self._set_aside.clear()
+        self._end_turn()
         self._source = None
         self._values = None
-        self._writes = ScriptWrites()
-
-    def _converted(self, rows: list[Tensor] | None) -> list[Tensor] | None:
-        assert self._source is not None
-        with (
-            torch.inference_mode(False),
-            torch.no_grad(),
-            without_autocast(),
-            self._writes.unnoticed(),
-            self.mean.changing(),
-        ):
-            return rows and self.weights.convert(self._source.x, rows)
 
     # ------------------------------------------------------------------ the swap
 
-    def show(self, is_whole_read: bool = False) -> None:
-        """Put the workers' mean in place, or for a routine read what they have in common anyway."""
-        source = self._source
-        if source is None or getattr(self._optimizer(), "_is_stepping", False):
+    def show(self) -> None:
+        """Put all of the common model in place."""
+        mean = self._fetch(is_whole_read=True)
+        if not (self._is_shown and self._statistics and self._statistics[0] is mean):
+            with self._swapping_all():
+                self._show(self._tensors, mean, self._has_merged_adapters)
+            self._is_shown = True
+
+    def use(self, call: Call, tensors: list[Tensor]) -> None:
+        """Prepare for a call that reads these tensors, and may write the first of them."""
+        read = [each for each in tensors if id(each) in self._positions]
+        written = None
+        if read and call.is_repeatable_write and read[0] is tensors[0] and self._has_source():
+            written = self._weight(read[0])
+            if written.shown is not None or not written.needs_common(call):
+                read = [each for each in read if each is not written.tensor]
+        if read:
+            mean = self._fetch(is_whole_read=call.name in _COPIES_OUT)
+            with self._swapping():
+                self._show(read, mean, lambda: self._merges_in_eval or self._has_merged_adapters())
+        if written is not None:
+            with self._swapping():
+                written.record(call)
+
+    def note_result(self, tensor: Tensor, call: Call, result: Any) -> None:
+        """Take note of what a call has made of a tensor."""
+        if id(tensor) in self._used:
+            self._used[id(tensor)].note_result(call, result)
+
+    def hide(self) -> None:
+        """Restore this worker's own values."""
+        if self._statistics is not None:
+            with self._swapping_all():
+                for each in *self._used.values(), *self._statistics[1]:
+                    each.hide()
+        self._statistics = None
+        self._common = {}
+        self._is_shown = False
+
+    def _weight(self, tensor: Tensor) -> Weight:
+        if id(tensor) not in self._used:
+            self._used[id(tensor)] = Weight(tensor, self._set_aside)
+        return self._used[id(tensor)]
+
+    def _show(
+        self, tensors: list[Tensor], mean: Mean | None, is_merged: Callable[[], bool]
+    ) -> None:
+        """A layer that has merged its adapters keeps the values that it will take out again."""
+        if not (values := self._common_values(mean)):
             return
-        mean = self._fetch(is_whole_read)
-        if (self._swapped is not None and mean is self._shown) or self._has_merged_adapters():
-            return
-        self.hide()
-        self._shown = mean
-        is_converted = self._values is not None or self.weights.needs_all_shards
-        if mean is None:
-            values = self._values if is_converted else self._converted(source.rows())
-        else:
-            values = mean.rows if is_converted else self._converted(mean.rows)
-        age = source.age + (self._values_age if is_converted else 0)
-        self._swapped = []
-        with self._writing():
-            writes = self._writes.find()
-            weights = zip(self.weights.tensors(source.x), values, strict=True) if values else ()
-            pairs = unwritten(weights, writes, age, self._has_new_writes)
-            if values and len(pairs) < len(values) and any(w.is_routine for w in writes.values()):
-                say_on_rank_0(_REWRITTEN)
-            if all(each.steps > self.statistics.age(self._step) for each in writes.values()):
-                pairs += self.statistics.common_values(mean.statistics if mean else ())
-            for tensor, common in pairs:
-                self._swap(tensor, common)
+        for tensor in tensors:
+            weight = self._weight(tensor)
+            common = values[self._positions[id(tensor)]]
+            if weight.shown is None or weight.shown is common or not is_merged():
+                weight.show(common)
+        if self._statistics is None or self._statistics[0] is not mean:
+            self._is_shown = False
+            for each in self._statistics[1] if self._statistics else ():
+                each.hide()
+            self._statistics = mean, []
+            for buffer, common in self.statistics.common_values(mean.statistics if mean else ()):
+                self._statistics[1].append(weight := Weight(buffer, {}))
+                weight.show(common)
+
+    def _has_merged_adapters(self) -> bool:
+        return any(vars(each).get("merged_adapters") for each in self._modules.values())
+
+    def _has_source(self) -> bool:
+        """Tell whether there is a common model; a write that nobody has seen is not in it."""
+        if self._unseen.are_found(self._searched or self._tensors):
+            self.obstacle = obstacles.UNSEEN_WRITES
+            self.forget()
+        return self._source is not None
 
     @torch.inference_mode(False)
     @torch.no_grad()
     def _fetch(self, is_whole_read: bool) -> Mean | None:
         """Return the workers' mean, unless this read has to do without a message."""
-        if not self._reads.wants_mean(self._step, is_whole_read, self._method):
+        if not self._has_source():
+            return None
+        assert self._source is not None
+        lacks_write = self._step - self._new_write_at <= self._source.age + self._values_age
+        if not (self._reads.wants_mean(self._step, is_whole_read, self._method) or lacks_write):
             return None
         try:
             return self.mean.fetch()
@@ -249,44 +339,31 @@ class CommonModel:
             say(f"The script reads an older model than the workers' mean, because {error}.")
             return None
 
-    def _has_merged_adapters(self) -> bool:
-        """Tell whether PEFT has merged this worker's adapters into a weight."""
-        return any(vars(each).get("merged_adapters") for each in self._modules.values())
+    def _common_values(self, mean: Mean | None) -> list[Tensor] | None:
+        """Return the values of this mean, or else those that the workers have in common anyway."""
+        if self._source is not None and id(mean) not in self._common:
+            if self._values is not None or self.weights.needs_all_shards:
+                self._common[id(mean)] = self._values if mean is None else mean.rows
+            else:
+                rows = self._source.rows() if mean is None else mean.rows
+                self._common[id(mean)] = self._converted(rows)
+        return self._common.get(id(mean))
 
-    def _swap(self, tensor: Tensor, common: Tensor) -> None:
-        assert self._swapped is not None
-        place = storage_of(tensor)
-        own = place.clone()
-        overwrite(place, common)
-        self._swapped.append(_Swapped(tensor, common, own))
-        self._set_aside[id(tensor)] = own
-
-    def hide(self) -> None:
-        """Restore this worker's own values, except where the script has written others."""
-        if self._swapped is None:
-            return
-        with self._writing():
-            for tensor, common, own in self._swapped:
-                place = storage_of(tensor)
-                if place.shape == own.shape and _are_identical(place, common.to(place)):
-                    overwrite(place, own)
-                else:
-                    self._has_new_writes |= isinstance(tensor, nn.Parameter)
-            self._swapped = None
-            self._set_aside.clear()
+    def _converted(self, rows: list[Tensor] | None) -> list[Tensor] | None:
+        assert self._source is not None
+        with self._swapping():
+            return rows and self.weights.convert(self._source.x, rows)
 
     @contextmanager
-    def _writing(self) -> Iterator[None]:
+    def _swapping(self) -> Iterator[None]:
+        with torch.inference_mode(False), torch.no_grad(), without_autocast(), self.mean.changing():
+            yield
+
+    @contextmanager
+    def _swapping_all(self) -> Iterator[None]:
         """Change weights in training mode, because some layers merge them in ``eval()``."""
-        modes = Modes(self._models)
-        in_training_mode: Callable[[], Any] = modes.training if modes.written else nullcontext
-        with (
-            torch.inference_mode(False),
-            torch.no_grad(),
-            without_autocast(),
-            self.mean.changing(),
-            in_training_mode(),
-        ):
+        modes = Modes(self._models).training() if self._merges_in_eval else nullcontext()
+        with self._swapping(), modes:
             yield
             self.weights.refresh()
 
@@ -305,7 +382,3 @@ class _Holder(WeakHook):
 
 def _own_rows(tensors: list[Tensor], set_aside: dict[int, Tensor]) -> list[Tensor]:
     return [set_aside.get(id(each), storage_of(each)).reshape(-1) for each in tensors]
-
-
-def _are_identical(first: Tensor, second: Tensor) -> bool:
-    return torch.equal(bits_of(first), bits_of(second))

@@ -24,6 +24,13 @@ COMMUNICATES = "the optimizer's update communicates with other workers"
 UNAVERAGED = "the script trains parameters that no optimizer holds, as with master copies"
 JOINS = "in DDP's join() a rank without data would miss the rounds"
 SHARES_PARAMETERS = "each rank's optimizer holds other parameters"
+HIDES_PASS = "the training pass runs no hook of a module, as inside a compiled function"
+WRITES_DIFFER = "the script writes other values to the weights on each rank"
+REPLACES = "the script keeps replacing the weights, which drops what a worker has yet to send"
+UNSEEN_WRITES = "the script writes weights through views that it took before the training"
+AVERAGES_DIFFER = "a moving average of the weights differs between the workers"
+REPORTED = ("", COMMUNICATES, HIDES_PASS, REPLACES, UNSEEN_WRITES)
+"""A rank may find these alone, and tells the others their place here."""
 _TRANSFERS = 3
 """A script may broadcast its weights now and then; in so many steps in a row, it shards updates."""
 _CHANGES = 2

@@ -1,4 +1,8 @@
-"""Follows what a script does between its steps: its passes, and its reads and loads of a model."""
+"""Follows what a script does with its model, and keeps the rule.
+
+The training pass and the optimizer see the worker's weights. Every other read sees the common
+model. A write reaches both.
+"""
 
 from __future__ import annotations
 
@@ -10,27 +14,20 @@ from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 import torch
-from torch import nn
+from torch import Tensor, nn
+from torch._C import DisableTorchFunctionSubclass
+from torch._dynamo.eval_frame import OptimizeContext
 from torch.compiler import is_dynamo_compiling
 from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt._prefix.guarantees.calls import OutermostCalls, is_traced
 from consensus_opt._prefix.guarantees.collectives import ScriptCollectives, report_transfers
 from consensus_opt._prefix.guarantees.common_model import CommonModel
-from consensus_opt._prefix.guarantees.passes import Passes, Purpose
-from consensus_opt._prefix.notices import say_on_rank_0
+from consensus_opt._prefix.guarantees.passes import Passes, unwrapped
+from consensus_opt._prefix.guarantees.touches import Watch
+from consensus_opt._prefix.guarantees.writes import Call
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import wrap
-
-_UNSEEN = (
-    "The script's training pass runs no hook of a module, as inside a compiled function. So there "
-    "is no common model, and until the last step each rank evaluates and saves its own."
-)
-_LIKE_TEACHER = (
-    "The script's evaluations begin with the same kind of pass as each of its steps, which gets "
-    "the worker's own weights. So the ranks' results may differ; a larger batch for evaluations "
-    "tells the two apart."
-)
 
 
 class Listener(Protocol):
@@ -51,6 +48,7 @@ class ScriptHooks:
         common_models: Those of the living models.
         trained: Its keys are the parameters that such optimizers have held.
         trained_modules: The modules that the script has called in order to train them.
+        other_modules: Those that it has called otherwise, or has made as copies.
         has_shown_nan: Whether the latest backward pass has given any optimizer NaN on purpose.
     """
 
@@ -59,89 +57,171 @@ class ScriptHooks:
         self.common_models: WeakKeyDictionary[CommonModel, None] = WeakKeyDictionary()
         self.trained: Any = WeakIdKeyDictionary()
         self.trained_modules: Any = WeakIdKeyDictionary()
+        self.other_modules: Any = WeakIdKeyDictionary()
         self.has_shown_nan = False
         self.passes = Passes()
         self.collectives = ScriptCollectives()
         self._calls = OutermostCalls(self._begin_pass, self._end_pass)
-        self._purpose = Purpose.OTHER
+        self._watch = Watch(self._use)
+        self._is_training_pass = False
         self._is_in_backward = False
 
-    def install(self, has_common_model: bool) -> None:
+    def install(self) -> None:
         """Patch torch, before the script compiles its model: later hooks would recompile it."""
         wrap(torch.autograd, "backward", self.backward)
-        wrap(nn.Module, "state_dict", self._read)
-        wrap(nn.Module, "__getstate__", self._read)
-        report_transfers(self.note_collective)
-        if not has_common_model:
-            return
         wrap(torch.autograd, "grad", self._differentiate)
-        wrap(nn.Module, "load_state_dict", self._load)
-        wrap(nn.Module, "_apply", self._move)
+        for name in "state_dict", "load_state_dict", "_apply":
+            wrap(nn.Module, name, self._use_whole)
+        (clipping,) = nn.utils.clip_grad_norm_.__closure__ or ()
+        wrap(clipping, "cell_contents", self._use_gradients)
+        wrap(torch.amp.grad_scaler.GradScaler, "_unscale_grads_", self._use_gradients)
+        for owner in nn.Module, torch.optim.Optimizer:
+            wrap(owner, "zero_grad", self._use_gradients)
+        wrap(nn.Module, "__setstate__", self._copy)
+        wrap(OptimizeContext, "__init__", self._compile)
+        report_transfers(self.note_collective)
         self._calls.install()
         warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global")
 
-    def note_step(self, optimizer: int, is_first: bool) -> None:
+    def note_step(self) -> None:
         """Take note of a step, and of the thread that trains."""
         self._calls.thread = threading.get_ident()
-        self.passes.note_step(optimizer, is_first)
+        self.passes.awaits_backward = False
+        self.passes.has_gradients = False
 
     def note_collective(self, arguments: list[Any], ranks: Collection[int]) -> None:
         """Take note of a call in which the script sends these tensors between these ranks."""
-        for each in self._active():
-            each.note_collective(arguments, ranks)
+        with DisableTorchFunctionSubclass():
+            for each in self._active():
+                each.note_collective(arguments, ranks)
+
+    def _active(self) -> list[Listener]:
+        return [each for each in list(self.listeners) if each.is_active]
+
+    # ------------------------------------------------------------------ which weights are in place
+
+    def hide(self) -> None:
+        """Give all models this worker's own weights, until ``watch()`` or the next pass."""
+        self._watch.stop()
+        for each in list(self.common_models):
+            each.hide()
 
     @contextmanager
     def own_weights(self) -> Iterator[None]:
         """Return a block in which the model keeps this worker's own weights."""
         self.hide()
-        with self._calls.nested():
+        with self._unwatched():
             yield
 
-    def hide(self) -> None:
-        """Give all models this worker's own weights."""
-        for each in list(self.common_models):
-            each.hide()
+    def show(self, is_wanted: Callable[[CommonModel], bool]) -> None:
+        """Put these common models in place, if the script is between its passes."""
+        if self._is_idle():
+            with self._unwatched():
+                for each in filter(is_wanted, self._current()):
+                    each.show()
 
-    def show(self, is_wanted: Callable[[CommonModel], bool]) -> list[CommonModel]:
-        """Put these common models in place, if the script is between its passes; return them."""
-        if not self.common_models or not self._is_idle():
-            return []
-        found = [each for each in list(self.common_models) if each.is_current and is_wanted(each)]
-        self._show(found)
-        return found
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def watch(self) -> None:
+        """See each use of a weight from now on, unless a pass is under way."""
+        if self._is_idle() and not self.passes.awaits_backward:
+            self._watch.start(self._current())
+
+    @contextmanager
+    def _unwatched(self) -> Iterator[None]:
+        self._watch.stop()
+        try:
+            with self._calls.nested():
+                yield
+        finally:
+            self.watch()
 
     def _is_idle(self) -> bool:
         """Tell whether the script is in no call during which the weights must stay as they are."""
         return not (self._calls.depth or is_traced()) and self._calls.is_own_thread
 
-    def _show(self, common_models: list[CommonModel]) -> None:
-        for each in common_models:
-            if Connection.is_in_use:  # the script has gone on with a method of its own
+    def _current(self) -> list[CommonModel]:
+        if Connection.is_in_use:  # the script has gone on with a method of its own
+            for each in list(self.common_models):
                 each.retire()
-            elif self.passes.sees_training:
-                each.show(is_whole_read=True)
-            elif each.has_values:
-                say_on_rank_0(_UNSEEN)
+        return [each for each in list(self.common_models) if each.is_available]
+
+    # ------------------------------------------------------------------ single weights
+
+    def _use(self, call: Call, tensors: list[Tensor]) -> Any:
+        """Make a call that reads or writes these weights, or views of weights."""
+        if not self._calls.is_own_thread or is_traced():
+            return call.run()
+        with DisableTorchFunctionSubclass():
+            weights = list(map(self._watch.owner, tensors))
+            if any(self.passes.has_trained(each, call.name) for each in weights):
+                self._train()
+                return call.run()
+            models = self._current()
+            for part in call.by_element() if call.is_repeatable_write else (call,):
+                used = list(map(self._watch.owner, part.tensors()))
+                for model in models:
+                    model.use(part, used)
+        result = call.run()
+        with DisableTorchFunctionSubclass():
+            for weight in weights:
+                self.passes.observe(result, weight, call.name)
+                for model in models:
+                    model.note_result(weight, call, result)
+        return result
 
     # ------------------------------------------------------------------ forward passes
 
-    def _begin_pass(self, module: nn.Module, arguments: Any) -> None:
-        self._purpose = self.passes.classify(module, arguments)
-        if self._purpose is Purpose.EVALUATION:
-            self._show([each for each in list(self.common_models) if _is_in(each, module)])
-            if self.passes.has_mistaken_evaluation and self._active():
-                say_on_rank_0(_LIKE_TEACHER)
-        elif self._purpose is not Purpose.OTHER:
-            self.hide()
-        if self._purpose is Purpose.TRAINING:
+    def _begin_pass(self, module: nn.Module) -> None:
+        self._is_training_pass = self.passes.trains(module)
+        if self._is_training_pass:
             self.trained_modules[module] = None
+            self._train()
+        elif called := [each for each in self._current() if each.is_in(module)]:
+            self._watch.stop()
+            for each in called:
+                each.show()
+        else:
+            self.other_modules[module] = None
 
-    def _end_pass(self) -> None:
-        if self._purpose not in (Purpose.TRAINING, Purpose.TEACHING):
-            return
+    def _train(self) -> None:
+        self.passes.begin()
+        self.hide()
         for each in list(self.common_models):
-            if each.is_current:
-                each.statistics.note()
+            each.begin_training()
+
+    def _end_pass(self, module: nn.Module, outputs: Any) -> None:
+        if self._is_training_pass:
+            for each in list(self.common_models):
+                if each.is_current:
+                    each.statistics.note()
+        elif self.passes.awaits_backward:
+            self.hide()
+        elif not self._watch.is_on:
+            self.passes.observe(outputs, unwrapped(module), "forward")
+            self.watch()
+
+    def _compile(self, original: Any, context: Any, /, *args: Any, **kwargs: Any) -> None:
+        original(context, *args, **kwargs)
+        context.enter_exit_hooks.append(self._enter_compiled)
+
+    def _enter_compiled(self) -> Callable[[], None]:
+        """Precede a compiled function, whose uses nobody sees; return what has to follow it."""
+        if not self._is_idle() or self.passes.awaits_backward:
+            if self._calls.is_own_thread:
+                self._watch.stop()
+            return lambda: None
+        if not self.passes.has_gradients:  # otherwise it is the optimizer's
+            self.show(lambda _: True)
+        self._watch.stop()
+        self._calls.change_depth(1)
+        nodes = torch.autograd._get_sequence_nr()  # type: ignore[attr-defined]
+
+        def leave() -> None:
+            self.passes.compiled += torch.autograd._get_sequence_nr() != nodes  # type: ignore[attr-defined]
+            self._calls.change_depth(-1)
+            self.watch()
+
+        return leave
 
     # ------------------------------------------------------------------ backward passes
 
@@ -161,7 +241,7 @@ class ScriptHooks:
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_backward(self) -> None:
         self._restore_for_backward()
-        self.passes.note_backward()
+        self._watch.stop()
         for each in self._active():
             each.before_backward()
         self._is_in_backward = True
@@ -170,11 +250,11 @@ class ScriptHooks:
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_backward(self) -> None:
         self.has_shown_nan = False
+        self.passes.has_gradients |= self.passes.awaits_backward
+        self.passes.awaits_backward = False
         for each in self._active():
             each.after_backward()
-
-    def _active(self) -> list[Listener]:
-        return [each for each in list(self.listeners) if each.is_active]
+        self.watch()
 
     def _differentiate(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if not is_dynamo_compiling():
@@ -189,28 +269,21 @@ class ScriptHooks:
 
     # ------------------------------------------------------------------ the whole model
 
-    def _read(self, original: Any, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
-        """Precede ``state_dict()``, and the copying or pickling of a module."""
-        if not is_dynamo_compiling():
-            self.show(lambda each: each.holds(module) and _is_readable(each))
-        return original(module, *args, **kwargs)
+    def _use_whole(self, original: Any, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        """Surround ``state_dict()``, a load and ``to()``, which all act on the common model."""
+        if is_dynamo_compiling() or not (self.common_models and self._is_idle()):
+            return original(module, *args, **kwargs)
+        self.show(lambda each: each.weights.has_whole_tensors and each.is_in(module))
+        with self._unwatched():
+            return original(module, *args, **kwargs)
 
-    def _move(self, original: Any, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
-        """Precede ``to()`` and ``half()``, after which every weight looks written."""
-        if not is_dynamo_compiling():
-            self.show(lambda each: each.holds(module) and _is_readable(each))
-        return original(module, *args, **kwargs)
+    def _use_gradients(self, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Pause the watch for a loop over all gradients, which is then several times as fast."""
+        if is_dynamo_compiling() or not (self._watch.is_on and self._is_idle()):
+            return original(*args, **kwargs)
+        with self._unwatched():
+            return original(*args, **kwargs)
 
-    def _load(self, original: Any, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
-        """Load over the common model. If the script loads just that, training goes on unchanged."""
-        if not is_dynamo_compiling():
-            self.show(lambda each: _is_in(each, module) and _is_readable(each))
-        return original(module, *args, **kwargs)
-
-
-def _is_in(common_model: CommonModel, module: nn.Module) -> bool:
-    return common_model.is_current and any(map(common_model.holds, module.modules()))
-
-
-def _is_readable(common_model: CommonModel) -> bool:
-    return common_model.weights.has_whole_tensors
+    def _copy(self, original: Any, module: nn.Module, state: Any) -> None:
+        original(module, state)
+        self.other_modules[module] = None

@@ -1,19 +1,15 @@
-"""Decides whether a job has a common model, and tells the user in the start line."""
+"""Starts the common model of an optimizer, if the job can have one."""
 
 from __future__ import annotations
 
 from quantiphy import Quantity
 
-from consensus_opt._prefix.guarantees.channel import Connect
 from consensus_opt._prefix.guarantees.common_model import CommonModel
-from consensus_opt._prefix.guarantees.statistics import Statistics, find_slots
-from consensus_opt._prefix.guarantees.weights import Weights
 from consensus_opt.backends import memory
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.rounds._common import keeps_mean
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
-from consensus_opt.transports.transport import Transport
 
 _MOMENTS = 2
 """The first step has yet to allocate Adam's moments and the method's state, each an fp32 model."""
@@ -21,24 +17,29 @@ _FP32_BYTES = 4
 
 
 def start_common_model(
-    optimizer: ConsensusOptimizer,
-    weights: Weights,
-    ranks: BackendTransport,
-    connect: Connect,
-    is_wanted: bool,
-) -> CommonModel:
-    """Return an optimizer's common model, which is enabled if all ``ranks`` can have it."""
+    optimizer: ConsensusOptimizer, common_model: CommonModel, ranks: BackendTransport
+) -> str:
+    """Start it and tell the user in the start line, or return what rules it out; collective."""
     workers = optimizer.workers
-    is_enabled, note = _decide(optimizer, weights, ranks) if is_wanted else (False, "")
-    statistics = Statistics(find_slots(workers.inventory, ranks), connect, is_enabled)
-    common_model = CommonModel(optimizer, weights, statistics)
-    if is_enabled:
-        common_model.enable()
-        workers.latest_mean.is_wanted = True
-        common_model.mean.connect(ranks, workers, not weights.needs_all_shards, common_model)
+    if optimizer.method.topology is not None:
+        note = "Gossip has no common model."
+    elif optimizer.mean_model.has_modes:
+        return "the optimizer's eval() writes weights of its own, which differ between the workers"
+    else:
+        x = workers.parameters()
+        needed = common_model.weights.extra_bytes(x) + keeps_mean(optimizer.method) * x.nbytes
+        free = memory.free_bytes(x.device) - _copies_to_come(optimizer) * _FP32_BYTES * x.numel
+        fits = gather_numbers(ranks, [needed <= free]).flatten().tolist()
+        size = Quantity(needed, "B").render(prec=2)
+        if not all(fits):
+            return f"their common model takes {size}, which rank {fits.index(0)} cannot spare"
+        note = f"Their common model takes up to {size} on each rank."
+    workers.latest_mean.is_wanted = True
+    is_sharded = not common_model.weights.needs_all_shards
+    common_model.mean.connect(ranks, workers, is_sharded, common_model)
     log = workers.monitor.log
     log.start_note = f"{log.start_note} {note}".strip()
-    return common_model
+    return ""
 
 
 def _copies_to_come(optimizer: ConsensusOptimizer) -> float:
@@ -51,21 +52,3 @@ def _copies_to_come(optimizer: ConsensusOptimizer) -> float:
     if not workers.engine.state:
         return _MOMENTS + 1
     return 1 if optimizer.method.auto is None else 1 - 1 / workers.ranks_per_node
-
-
-def _decide(optimizer: ConsensusOptimizer, weights: Weights, ranks: Transport) -> tuple[bool, str]:
-    if optimizer.mean_model.has_modes:
-        return False, "There is no common model, because the optimizer's eval() writes its own."
-    x = optimizer.workers.parameters()
-    needed = weights.extra_bytes(x) + keeps_mean(optimizer.method) * x.nbytes
-    free = memory.free_bytes(x.device) - _copies_to_come(optimizer) * _FP32_BYTES * x.numel
-    fits = gather_numbers(ranks, [needed <= free]).flatten().tolist()
-    size = Quantity(needed, "B").render(prec=2)
-    if not all(fits):
-        return False, (
-            f"There is no common model, because it takes {size} on each rank, which rank "
-            f"{fits.index(0)} cannot spare."
-        )
-    if optimizer.method.topology is not None:
-        return True, "Gossip has no common model."
-    return True, f"Their common model takes up to {size} on each rank."

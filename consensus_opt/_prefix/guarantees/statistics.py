@@ -59,10 +59,10 @@ def find_slots(inventory: Inventory, ranks: Transport) -> list[_Slot]:
 class Statistics:
     """The running statistics of one optimizer's models; making it is collective."""
 
-    def __init__(self, slots: list[_Slot], connect: Connect, are_shared: bool) -> None:
+    def __init__(self, slots: list[_Slot], connect: Connect) -> None:
         self._slots = slots
         self._sizes = [each.size for each in slots]
-        self._channel = Channel(connect) if slots and are_shared else None
+        self._channel = Channel(connect) if slots else None
         self._message: Message | None = None
         self._common: Tensor | None = None
         self._noted: Tensor | None = None

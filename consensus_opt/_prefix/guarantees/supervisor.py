@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt._prefix.guarantees import obstacles
+from consensus_opt._prefix.guarantees.averages import MovingAverages
 from consensus_opt._prefix.guarantees.bad_steps import BadSteps
 from consensus_opt._prefix.guarantees.buffers import BroadcastBuffers
 from consensus_opt._prefix.guarantees.channel import Channel, Connect, Message, connect_watched
@@ -25,6 +26,7 @@ from consensus_opt._prefix.guarantees.common_model import CommonModel
 from consensus_opt._prefix.guarantees.norms import NORMS
 from consensus_opt._prefix.guarantees.script import ScriptHooks
 from consensus_opt._prefix.guarantees.setup import start_common_model
+from consensus_opt._prefix.guarantees.statistics import Statistics, find_slots
 from consensus_opt._prefix.guarantees.watchdog import Watchdog
 from consensus_opt._prefix.guarantees.weights import Weights
 from consensus_opt._prefix.notices import say_on_rank_0
@@ -43,9 +45,13 @@ _REPORT_INTERVAL = 4
 """A report takes about 0.6 ms of a CPU. A loss scale that is too high is found out only by one."""
 _STATISTICS_INTERVAL = 8
 """The steps between two means of the running statistics."""
+_AVERAGES_INTERVAL = 16
+"""The steps between two checksums of the moving averages."""
+_UNSEEN_PASSES = 3
+"""One or two may come before a gradient has shown which uses of the weights train."""
 _STALE_SHARE = 1 / 16
 """Early in training, what is refreshed only at times may be this share of the steps old."""
-NUMBERS = count()
+_NUMBERS = count()
 """They identify the optimizers of a job."""
 
 
@@ -63,8 +69,10 @@ class Report(NamedTuple):
 
     is_present: Any = 1
     has_bad_gradient: Any = 0
-    has_communicated: Any = 0
+    obstacle: Any = 0
     trains_unaveraged: Any = 0
+    written: Any = 0
+    averages: Any = 0
     has_written_buffer: Any = 0
     buffers: Any = 0
 
@@ -73,7 +81,8 @@ class Supervisor:
     """Keeps the guarantees for one optimizer, whose hooks keep it alive; making it is collective.
 
     Attributes:
-        number: Identifies it among those of the job. It is given if the optimizer has had steps.
+        number: Identifies it among those of the job.
+        hide: Gives all models this worker's own weights.
         may_skip: Tells whether the script can skip the next step, and still reach its last one.
     """
 
@@ -83,14 +92,13 @@ class Supervisor:
         optimizer: ConsensusOptimizer,
         connect: Connect,
         weights: Weights,
-        number: int | None = None,
     ) -> None:
-        self.number = next(NUMBERS) if number is None else number
-        self._is_new = number is None
+        self.number = next(_NUMBERS)
         self.optimizer = optimizer
         self.may_skip: Callable[[], bool] = lambda: True
         self._job = job
         self._script = job.script
+        self.hide = job.script.hide
         self._workers = workers = optimizer.workers
         self._connect = connect = partial(connect_watched, workers, connect)
         self._channel = Channel(connect)
@@ -105,7 +113,10 @@ class Supervisor:
         self._is_superseded = False
         self._is_paused = False
         self._ends_skip = False
-        self._obstacle = ""
+        self._passes = 0  # the script's training passes, until the last step
+        self._steps_without_pass = 0
+        self._averages = MovingAverages(job.script.trained)
+        self._averages_at = 0
         self.bad_steps = BadSteps(workers)
         self._buffers = BroadcastBuffers(workers.inventory)
         self._update = obstacles.UpdateWatch(
@@ -115,9 +126,10 @@ class Supervisor:
         self._master_copies: obstacles.MasterCopies | None = None
         self._held: object = None
         self._known_trained = 0
-        self.common_model: CommonModel = start_common_model(
-            optimizer, weights, self._channel.transport, connect, job.options.has_common_model
-        )
+        ranks = self._channel.transport
+        statistics = Statistics(find_slots(workers.inventory, ranks), connect)
+        self.common_model = CommonModel(optimizer, weights, statistics)
+        self._obstacle = start_common_model(optimizer, self.common_model, ranks)
         weakref.finalize(self, WeakHook(self.common_model.outlive_optimizer)).atexit = False
         workers.monitor.checks_unaveraged = False
         self._script.listeners[self] = None
@@ -132,6 +144,8 @@ class Supervisor:
         optimizer._optimizer_step_pre_hooks.move_to_end(hook.id, last=False)  # before any reader
         optimizer.register_step_post_hook(self._after_step)
         optimizer._on_risk = self._fall_back_at_risk
+        optimizer._after_all = self._script.watch
+        optimizer.register_load_state_dict_pre_hook(lambda *_: self._script.show(lambda _: True))
         optimizer.register_load_state_dict_post_hook(lambda _: self.common_model.forget())
 
     @property
@@ -207,7 +221,10 @@ class Supervisor:
             return
         self._steps += 1
         NORMS.after_step()
-        self._script.note_step(self.number, is_first=self._is_new and self._steps == 1)
+        self._script.note_step()
+        passes = self._script.passes.count
+        self._steps_without_pass = (self._steps_without_pass + 1) * (passes == self._passes)
+        self._passes = passes
         if not self._workers.has_rounds:
             self.common_model.note_equal()
             return
@@ -231,7 +248,8 @@ class Supervisor:
         if held is not self._held or self._is_superseded:
             self._held = held
             self._is_superseded = False
-            script.trained.update(dict.fromkeys(held.values()))
+            weights = (each for each in self._workers.engine.weights() if each.requires_grad)
+            script.trained.update(dict.fromkeys([*held.values(), *weights]))
             for other in list(script.listeners):
                 if other is not self:
                     other.yield_parameters(set(map(id, held.values())))
@@ -288,8 +306,10 @@ class Supervisor:
         follows_ddp = bool(self._workers.route.broadcasts_buffers())
         report = Report(
             has_bad_gradient=self.bad_steps.take_report(),
-            has_communicated=self._update.has_communicated,
+            obstacle=obstacles.REPORTED.index(self._own_obstacle()),
             trains_unaveraged=self._unaveraged.are_trained,
+            written=self.common_model.written,
+            averages=self._checksum_of_averages(),
             has_written_buffer=follows_ddp and self._buffers.take_new_write(),
             buffers=self._buffers.checksum() if follows_ddp else 0,
         )
@@ -297,6 +317,37 @@ class Supervisor:
         self._reports.append((self._steps, message))
         self._reported_at = self._steps
         return message if report.has_written_buffer else None
+
+    def _own_obstacle(self) -> str:
+        if self._update.has_communicated:
+            return obstacles.COMMUNICATES
+        if max(self._steps_without_pass, self._script.passes.compiled) >= _UNSEEN_PASSES:
+            return obstacles.HIDES_PASS
+        return self.common_model.obstacle
+
+    def _checksum_of_averages(self) -> Any:
+        if self._steps < self._averages_at + self._interval(1, _AVERAGES_INTERVAL):
+            return 0
+        self._averages_at = self._steps
+        script = self._script
+        others = [each for each in script.other_modules if each not in script.trained_modules]
+        return self._averages.checksum([*self.optimizer.models, *others])
+
+    def _find_obstacle(self, reports: Report) -> str:
+        """Under gossip the script knows that the ranks differ."""
+        found = {obstacles.REPORTED[each] for each in reports.obstacle}
+        if obstacles.COMMUNICATES in found:
+            return obstacles.COMMUNICATES
+        if any(reports.trains_unaveraged):
+            return obstacles.UNAVERAGED
+        if self.optimizer.method.topology is not None:
+            return ""
+        size = len(_ranks_of_worker(self._workers))  # each of them may hold another shard
+        if reports.written[size:] != reports.written[:-size]:
+            return obstacles.WRITES_DIFFER
+        if all(reports.averages) and reports.averages[size:] != reports.averages[:-size]:
+            return obstacles.AVERAGES_DIFFER
+        return max(found)
 
     def _read(self, message: Message) -> bool:
         """Draw the conclusions from all ranks' reports; tell whether one had a bad gradient."""
@@ -306,10 +357,7 @@ class Supervisor:
             return False
         NORMS.read(message()[:, len(reports) :])
         self._buffers.may_differ = len(set(reports.buffers)) > 1
-        if any(reports.has_communicated):
-            self._obstacle = obstacles.COMMUNICATES
-        elif any(reports.trains_unaveraged):
-            self._obstacle = obstacles.UNAVERAGED
+        self._obstacle = self._obstacle or self._find_obstacle(reports)
         if any(reports.has_bad_gradient):
             say_on_rank_0(
                 f"By step {self._workers.clock}, rank {reports.has_bad_gradient.index(1)} had a "
@@ -355,9 +403,8 @@ class Supervisor:
         """
         workers = self._workers
         common_model = self.common_model
-        if not (self.is_active and (self._steps or workers.clock)):
+        if self._obstacle or not (self.is_active and (self._steps or workers.clock)):
             return
-        self._script.passes.note_load()
         common_model.forget()
         common_model.statistics.note()
         common_model.statistics.send(self._steps)
@@ -386,7 +433,7 @@ class Supervisor:
         is_wanted = self.is_active and workers.method.exact_mean and not self._is_paused
         if not (is_wanted and common_model.lacks_mean):
             return
-        common_model.hide()
+        self.hide()
         workers.handshake(Call.AVERAGED)
         with workers.guard.hold():
             mean = self._copy_of_weights()
@@ -408,6 +455,7 @@ class Supervisor:
         if shares_work and not obstacles.workers_differ(workers):
             workers.declare_identical()  # a rank's state is that of its share, and has no mean
         self.optimizer.set_method(self._job.options.method)
+        self._averages.make_identical(workers)
         if self._obstacle == obstacles.UNAVERAGED:
             self._master_copies = obstacles.MasterCopies(self._unaveraged.trained)
         self._obstacle = ""

@@ -1,292 +1,285 @@
-"""Finds the weights that a script has written itself, which the common model must not hide.
+"""A script's writes to a weight, recorded so that they reach the worker's and the common values.
 
-A write that recurs in every step, such as a clamp or a mask, is a part of the training. The common
-model follows it closely, and only has to keep the zeros and the bounds exact. After any other write
-a tensor keeps its own values, until the common model has caught up with it.
-
-The checksums are those of ``rounds/probes.py``. They stay on the device until a script evaluates.
-Streaming computes them in each step anyway, and then they are not computed twice.
+An operation in place is repeated on either, so a mask, a clamp or a decay is exact in both. So is
+``p.copy_(f(p))``. Whatever else changes a weight, such as a load or a random draw, gives both the
+same values. No recording is trusted: it has to reproduce what the script has left in place.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
-from itertools import islice
+import zlib
+from collections.abc import Callable, Collection, Iterator
+from functools import cache
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
+from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt._prefix.guarantees.weights import storage_of
 from consensus_opt.rounds.probes import Searched
-from consensus_opt.rounds.streaming.writes import Writes
-from consensus_opt.transports.tensors import addresses, local, start_copy_to_device
+from consensus_opt.transports.tensors import (
+    addresses,
+    bits_of,
+    can_be_averaged,
+    checksum,
+    local,
+    overwrite,
+)
 
-_SCALAR = 16
-"""A tensor of at most so many values, such as a temperature, may reach its bound only at times."""
-_MEMORY = 6
-_SCALARS_MEMORY = 200
-"""Writes belong to one series if at most so many steps lie between them."""
-_ROUTINE = 2
-"""A write is routine after so many earlier ones in its series."""
-_BEYOND_BOUND = 16
-"""If so many common values exceed a bound, then each worker has some at it, and so knows it."""
-_FAR_SHARE, _FAR_FACTOR = 0.25, 2
-"""A lag explains no gap above this share of the values and this multiple of other tensors' gaps."""
-_NEVER = -1_000_000
+COPIES_IN = ("copy_", "__setitem__")
+_MOST_WRITES, _MOST_READS = 8, 4
+"""So many are recorded for a weight between two steps. More writes give both the same values."""
 
 
-class Written(NamedTuple):
-    """What the script has done to a tensor; by default, it has just written it.
+class Call(NamedTuple):
+    """A call of one of torch's functions."""
 
-    Attributes:
-        is_routine: Whether it writes the tensor again and again.
-        is_changed: Whether the tensor has changed since the last step.
-        steps: The steps since its last write that was not routine.
-    """
+    function: Any
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
 
-    is_routine: bool = False
-    is_changed: bool = True
-    steps: float = 0
+    @property
+    def is_attribute(self) -> bool:
+        return getattr(self.function, "__name__", "") in ("__get__", "__set__")
+
+    @property
+    def name(self) -> str:
+        return getattr(
+            self.function.__self__ if self.is_attribute else self.function, "__name__", ""
+        )
+
+    @property
+    def sets(self) -> bool:
+        return self.is_attribute and self.function.__name__ == "__set__"
+
+    def only_gets(self, names: Collection[str]) -> bool:
+        return self.name in names and not self.sets
+
+    @property
+    def is_repeatable_write(self) -> bool:
+        """Whether it writes its first argument, and draws no random numbers."""
+        return self.sets or self.name == "__setitem__" or _is_deterministic_in_place(self.name)
+
+    def leaves(self) -> Iterator[Any]:
+        for each in *self.args, *self.kwargs.values():
+            yield from each if type(each) in (list, tuple) else (each,)
+
+    def tensors(self) -> list[Tensor]:
+        return [each for each in self.leaves() if isinstance(each, Tensor)]
+
+    def mapped(self, change: Callable[[Any], Any]) -> Call:
+        def argument(each: Any) -> Any:
+            return type(each)(map(change, each)) if type(each) in (list, tuple) else change(each)
+
+        keywords = {name: argument(each) for name, each in self.kwargs.items()}
+        return Call(self.function, tuple(map(argument, self.args)), keywords)
+
+    def by_element(self) -> list[Call]:
+        """Return a call of a ``_foreach`` function as one call for each tensor that it writes."""
+        if not self.name.startswith("_foreach"):
+            return [self]
+        columns = [each if type(each) in (list, tuple) else None for each in self.args]
+        pairs = list(zip(self.args, columns, strict=True))
+        rows = (tuple([c[i]] if c else a for a, c in pairs) for i in range(len(self.args[0])))
+        return [self._replace(args=row) for row in rows]
+
+    def run(self) -> Any:
+        return self.function(*self.args, **self.kwargs)
 
 
-class _History:
-    """The writes so far to each searched view, in tensors on its device.
+@cache
+def _is_deterministic_in_place(name: str) -> bool:
+    is_in_place = name.endswith("_") and (not name.endswith("__") or name.startswith("__i"))
+    if (
+        not is_in_place
+        or name in ("resize_", "set_", "detach_")
+        or not hasattr(torch.ops.aten, name)
+    ):
+        return False
+    packet = getattr(torch.ops.aten, name)
+    tags = (tag for overload in packet.overloads() for tag in getattr(packet, overload).tags)
+    return torch.Tag.nondeterministic_seeded not in tags
+
+
+class _View(NamedTuple):
+    """Stands for a view of the weight; without a size, for all of it."""
+
+    size: Any = None
+    stride: Any = None
+    offset: int = 0
+
+
+class Weight:
+    """A weight that the script has used since the last step.
 
     Args:
-        memory: For each view, the steps after which a series of writes has ended.
+        tensor: The weight.
+        set_aside: Gets the worker's values under its ``id``, while others are in their place.
+
+    Attributes:
+        shown: The common values that are in its place, if any.
+        writes: The recorded calls, which come on top of those or of the worker's values.
     """
 
-    def __init__(self, memory: Tensor) -> None:
-        self.memory = memory
-        self._step = 0
-        self._last_any = torch.full_like(memory, _NEVER)
-        self._last_new = torch.full_like(memory, _NEVER)
-        self._series = torch.zeros_like(memory)  # the writes in the latest one
+    def __init__(self, tensor: Tensor, set_aside: dict[int, Tensor]) -> None:
+        self.tensor = tensor
+        self.shown: Tensor | None = None
+        self.writes: tuple[Call, ...] = ()
+        self._set_aside = set_aside
+        self._reads: list[tuple[Tensor, tuple[Call, ...]]] = []
+        self._sources: Any = WeakIdKeyDictionary()  # the call behind the result of each read
 
-    def _present_series(self) -> Tensor:
-        return self._series * (self._last_any > self._step - self.memory)
+    @property
+    def is_read(self) -> bool:
+        return bool(self._reads)
 
-    def add_step(self, is_changed: Tensor, has_new_version: np.ndarray[Any, Any] | None) -> None:
-        """Remember the writes before a step. A clamp may change nothing but a version."""
-        is_quiet = has_new_version is None and is_changed.is_cpu and not is_changed.any()
-        if not is_quiet:
-            series = self._present_series()
-            self._last_new.masked_fill_(is_changed & (series < _ROUTINE), self._step)
-            if has_new_version is not None:
-                is_changed = is_changed | start_copy_to_device(has_new_version, is_changed.device)
-            self._series = series + is_changed
-            self._last_any.masked_fill_(is_changed, self._step + 1)
-        self._step += 1
+    @property
+    def is_replaced(self) -> bool:
+        """Whether the writes copy given values into it."""
+        return any(map(_replaces, self.writes))
 
-    def judge(self, is_changed: Tensor) -> list[list[int]]:
-        """Return the fields of ``Written`` for each view, given the changes since the last step."""
-        is_routine = self._present_series() >= _ROUTINE
-        steps = (self._step - self._last_new).masked_fill(is_changed & ~is_routine, 0)
-        return torch.stack([is_routine, is_changed, steps], dim=1).tolist()
+    def show(self, common: Tensor) -> None:
+        """Put these common values in place."""
+        if common is not self.shown:
+            self._keep_own()
+            self._settle()
+            self._put(common, self.writes)
+            self.shown = common
+        is_known = any(c is common and w is self.writes for c, w in self._reads)
+        if not is_known and len(self._reads) < _MOST_READS:
+            self._reads.append((common, self.writes))
+
+    def hide(self) -> None:
+        """Put the worker's values in place."""
+        if self.shown is not None:
+            self._settle()
+            self._put(self._set_aside[id(self.tensor)], self.writes)
+            self.shown = None
+            if not self.writes:
+                del self._set_aside[id(self.tensor)]
+
+    def _keep_own(self) -> None:
+        if id(self.tensor) not in self._set_aside:
+            self._set_aside[id(self.tensor)] = storage_of(self.tensor).clone()
+
+    def note_result(self, call: Call, result: Any) -> None:
+        """Remember the call behind the result of a read, which the script may write back."""
+        is_new = isinstance(result, Tensor) and all(result is not each for each in call.leaves())
+        if is_new and result.is_floating_point() and len(self._sources) < _MOST_READS:
+            self._sources[result] = call
+
+    def needs_common(self, call: Call) -> bool:
+        """Tell whether this write may put back what was read, or may be one too many."""
+        return self.is_read or call.sets or len(self.writes) == _MOST_WRITES
+
+    def record(self, call: Call) -> None:
+        """Record a write that is about to be made."""
+        self._keep_own()
+        if call.sets:
+            call = Call(Tensor.copy_, call.args, {})
+        write = call.mapped(self._recorded)
+        is_whole = write.name == "copy_" and _replaces(write) and write.args[0] == _View()
+        self.writes = (write,) if is_whole else (*self.writes, write)[:_MOST_WRITES]
+
+    def _recorded(self, argument: Any) -> Any:
+        if not isinstance(argument, Tensor):
+            return argument
+        tensor = self.tensor
+        if shares_memory(argument, tensor):
+            offset = local(argument).storage_offset() - local(tensor).storage_offset()
+            view = _View(argument.size(), argument.stride(), int(offset))
+            return _View() if view == (tensor.size(), tensor.stride(), 0) else view
+        if argument in self._sources:
+            return self._sources[argument].mapped(self._recorded)
+        return argument.detach().clone()
+
+    def _resolved(self, argument: Any) -> Any:
+        if isinstance(argument, Call):
+            return argument.mapped(self._resolved).run()
+        if not isinstance(argument, _View):
+            return argument
+        data = self.tensor.data
+        if argument.size is None:
+            return data
+        return data.as_strided(*argument[:2], data.storage_offset() + argument.offset)
+
+    def _put(self, values: Tensor, writes: tuple[Call, ...]) -> None:
+        place = storage_of(self.tensor)
+        if place.numel() == values.numel():  # the script may have given it another size
+            overwrite(place, values.view(place.shape))
+            for each in writes:
+                self._resolved(each)
+
+    def _settle(self) -> None:
+        """Find the writes that explain the values in place, which may be those of a read again."""
+        place = storage_of(self.tensor)
+        if self.shown is None or (not self.writes and _are_identical(place, self.shown)):
+            return
+        found = place.clone()
+        for common, writes in *self._reads, (self.shown, self.writes):
+            self._put(common, writes)
+            if place.numel() == common.numel() and _are_identical(place, found):
+                self.writes = writes
+                return
+        overwrite(place, found)
+        self.writes = (Call(Tensor.copy_, (_View(), self.tensor.detach().clone()), {}),)
 
 
-class ScriptWrites:
-    """Compares some weights with the values that the last step has left."""
+class UnseenWrites:
+    """Compares checksums of the weights, for writes through a view that is older than the watch.
+
+    Streaming computes them in each step anyway, and then they are not computed twice.
+    """
 
     def __init__(self) -> None:
-        self._given: Sequence[Tensor] = ()
-        self._source: object = None  # the parameters of the method's own search
-        self._shares_search = False
-        self._tensors: list[Tensor] = []  # in the order of their checksums
         self._addresses: list[int] = []
         self._searched = Searched([])
         self._sums: Tensor | None = None
-        self._versions: list[int] = []
-        self._usual_writes: list[int] = []  # the most by which a step has raised each version
-        self._history: _History | None = None
-        self._uncounted: tuple[Tensor | None, np.ndarray[Any, Any] | None] | None = None
 
-    def before_step(self) -> None:
-        """Look for the writes since the last step."""
-        if self._sums is None:
-            return
-        versions = [each._version for each in self._tensors]
-        has_new_version = None
-        if versions != self._versions:
-            writes = np.subtract(versions, self._versions)
-            self._usual_writes = np.maximum(self._usual_writes, writes).tolist()
-            has_new_version = np.repeat(writes != 0, self._views())
-        self._uncounted = None if self._shares_search else self._changed(), has_new_version
-        self._sums = None
+    def note(self, tensors: list[Tensor], sums: Tensor | None) -> None:
+        """Take the present values as those to compare with; ``sums`` may be known already."""
+        self._sums = self._checksums(tensors) if sums is None and tensors else sums
 
-    def note(self, tensors: Sequence[Tensor], search: Writes) -> None:
-        """Take the present values as those to compare with, after the method's own ``search``."""
-        self._count(search.changed)
-        if tensors is not self._given or search.source is not self._source:
-            self._follow(tensors, search)
-        self._versions = [each._version for each in self._tensors]
-        self._sums = None
-        if self._tensors:
-            self._sums = search.sums if self._shares_search else self._checksums()
-        if self._sums is not None and not self._has_history_of(self._sums):
-            is_scalar = np.less_equal([each.numel() for each in self._tensors], _SCALAR)
-            memory = np.repeat(np.where(is_scalar, _SCALARS_MEMORY, _MEMORY), self._views())
-            self._history = _History(start_copy_to_device(memory, self._sums.device))
+    def are_found(self, tensors: list[Tensor]) -> bool:
+        """Compare, once after each ``note``; with no tensors, only skip that comparison."""
+        sums, self._sums = self._sums, None
+        return (
+            bool(tensors) and sums is not None and not self._checksums(tensors).to(sums).equal(sums)
+        )
 
-    def _count(self, of_search: Tensor | None) -> None:
-        if self._uncounted is None or self._history is None:
-            return
-        is_changed, has_new_version = self._uncounted
-        self._uncounted = None
-        is_changed = of_search if is_changed is None else is_changed
-        if is_changed is not None and self._has_history_of(is_changed):
-            self._history.add_step(is_changed.bool(), has_new_version)
-
-    def _has_history_of(self, views: Tensor) -> bool:
-        memory = None if self._history is None else self._history.memory
-        return memory is not None and (memory.shape, memory.device) == (views.shape, views.device)
-
-    def _follow(self, tensors: Sequence[Tensor], search: Writes) -> None:
-        self._given = tensors
-        self._source = search.source
-        searched = [] if search.source is None else list(search.source.named.values())
-        self._shares_search = set(map(id, searched)) == set(map(id, tensors))
-        ordered = searched if self._shares_search else list(tensors)
-        if not all(each.is_cpu for each in ordered):
-            ordered.sort(key=lambda each: each.itemsize == 2)  # as norms() orders them
-        if list(map(id, ordered)) != list(map(id, self._tensors)):
-            self._history = None
-            self._usual_writes = [0] * len(ordered)
-        self._tensors = ordered
-
-    def _present_views(self) -> Searched:
-        places = addresses(self._tensors)
-        if places != self._addresses:
+    def _checksums(self, tensors: list[Tensor]) -> Tensor:
+        if (places := addresses(tensors)) != self._addresses:
             self._addresses = places
-            self._searched = Searched(self._tensors)
-        return self._searched
-
-    def _checksums(self) -> Tensor:
-        return self._present_views().checksums()
-
-    def _views(self) -> list[int]:
-        """Return the number of each tensor's views: large matrices have a row and a column."""
-        is_sampled = len(self._present_views().views) > len(self._tensors)
-        return [
-            1 + (is_sampled and each.is_cpu and local(each).dim() > 1) for each in self._tensors
-        ]
-
-    def _changed(self) -> Tensor:
-        assert self._sums is not None
-        now = self._checksums()
-        if now.shape != self._sums.shape or now.device != self._sums.device:  # the model has moved
-            return torch.ones_like(self._sums, dtype=torch.bool)
-        return now != self._sums
-
-    @contextmanager
-    def unnoticed(self) -> Iterator[None]:
-        """Return a block for writes of our own, which restore the values but raise the versions."""
-        before = [each._version for each in self._tensors]
-        yield
-        self._versions = [
-            noted + tensor._version - earlier
-            for noted, tensor, earlier in zip(self._versions, self._tensors, before, strict=True)
-        ]
-
-    def find(self) -> dict[int, Written]:
-        """Return what has happened to each tensor, by its ``id``."""
-        if self._sums is None or self._history is None or sum(self._views()) != len(self._sums):
-            return dict.fromkeys(map(id, self._tensors), Written())
-        of_views = iter(self._history.judge(self._changed()))
-        found = {}
-        known = zip(self._tensors, self._views(), self._versions, self._usual_writes, strict=True)
-        for tensor, count, version, usual_writes in known:
-            are_routine, are_changed, all_steps = zip(*islice(of_views, count), strict=True)
-            written = Written(any(are_routine), any(are_changed), min(all_steps))
-            has_further_write = written.is_changed and tensor._version > version + usual_writes
-            found[id(tensor)] = Written() if has_further_write else written
-        return found
+            self._searched = Searched(tensors)
+        return self._searched.checksums()
 
 
-def unwritten(
-    weights: Iterable[tuple[Tensor, Tensor]],
-    writes: dict[int, Written],
-    age: int,
-    has_other_write: bool,
-) -> list[tuple[Tensor, Tensor]]:
-    """Return the weights whose common values hide no write of the script, with those values.
-
-    Behind a routine write another may hide, as when a script copies in its moving average. That is
-    assumed if the tensor is far from its common values, if there is a new write beside it, or if
-    all tensors have changed without a constraint.
-
-    Args:
-        weights: Each tensor with its common values.
-        writes: What ``find`` has returned.
-        age: The number of latest steps of which the common values know nothing.
-        has_other_write: Whether the script has written since the last step, unseen by ``find``.
-    """
-    has_other_write |= any(each.steps == 0 for each in writes.values())
-    may_be_replaced = all(each.is_changed for each in writes.values())
-    found = []
-    for tensor, row in weights:
-        own = storage_of(tensor)
-        written = writes.get(id(tensor), Written())
-        is_hidden = written.steps <= age or (written.is_routine and has_other_write)
-        if is_hidden or own.numel() != row.numel():
-            continue
-        plain = row.view(own.shape)
-        common = _constrained(plain, own) if written.is_routine else plain
-        may_be_replaced &= common is plain
-        if not own.sum().isfinite():  # a mask may hold -inf, which no message carries
-            common = torch.where(own.isfinite(), common.to(own), own)
-        found.append((tensor, common))
-    return [] if may_be_replaced else _near(found, writes)
+def fingerprint(call: Call) -> Any:
+    """Return a checksum of a recorded write's operands, as a number or on their device."""
+    total: Any = zlib.crc32(call.name.encode())
+    for each in call.leaves():
+        if isinstance(each, Call):
+            total = total + fingerprint(each)
+        elif not isinstance(each, Tensor):
+            total = total + zlib.crc32(repr(each).encode())
+        elif can_be_averaged(each):
+            total = total + checksum(each)
+    return total
 
 
-def _near(
-    weights: list[tuple[Tensor, Tensor]], writes: dict[int, Written]
-) -> list[tuple[Tensor, Tensor]]:
-    """Leave out the changed tensors that only a new write can have moved so far.
-
-    That finds a write through ``.data``, which raises no version.
-    """
-    changed = {id(tensor) for tensor, _ in weights if writes[id(tensor)].is_changed}
-    if not changed:
-        return weights
-    gaps = {}
-    for tensor, common in weights:
-        own = storage_of(tensor)
-        gaps[id(tensor)] = _magnitudes(own - common.to(own))
-    of_lag = np.max([gaps[key] for key in gaps.keys() - changed] or [np.zeros(2)], axis=0)
-
-    def is_far(tensor: Tensor) -> bool:
-        usual = np.maximum(_FAR_SHARE * _magnitudes(storage_of(tensor)), _FAR_FACTOR * of_lag)
-        return id(tensor) in changed and bool((gaps[id(tensor)] > usual).any())
-
-    return [(tensor, common) for tensor, common in weights if not is_far(tensor)]
+def shares_memory(view: Tensor, weight: Tensor) -> bool:
+    """Tell whether a tensor begins inside of a weight; an engine may keep all in one buffer."""
+    if view is weight or view.dtype != weight.dtype or not can_be_averaged(view):
+        return view is weight
+    whole = local(weight)
+    return 0 <= local(view).data_ptr() - whole.data_ptr() < max(whole.nbytes, 1)
 
 
-def _magnitudes(values: Tensor) -> np.ndarray[Any, Any]:
-    """Return the mean and the largest magnitude of the finite values."""
-    if not values.numel():
-        return np.zeros(2)
-    sizes = values.abs().float().nan_to_num_(0.0, 0.0, 0.0)
-    return torch.stack([sizes.mean(), sizes.max()]).cpu().numpy()
+def _replaces(write: Call) -> bool:
+    return write.name in COPIES_IN and isinstance(write.args[-1], Tensor)
 
 
-def _constrained(common: Tensor, own: Tensor) -> Tensor:
-    """Return the common values of a tensor with a routine write, within its constraint.
-
-    A mask leaves zeros, and a clamp leaves several values at a bound. Without a sign of either,
-    the result is ``common`` itself.
-    """
-    if not own.numel() or own.is_complex():
-        return common
-    lowest, highest = own.aminmax()
-    values = common
-    if lowest < 0 < highest and (own == 0).any():
-        values = values.to(own).masked_fill(own == 0, 0)
-    if (own == lowest).sum() > 1 and (common.to(own) < lowest).sum() >= _BEYOND_BOUND:
-        values = values.to(own).clamp(min=lowest)
-    if (own == highest).sum() > 1 and (common.to(own) > highest).sum() >= _BEYOND_BOUND:
-        values = values.to(own).clamp(max=highest)
-    return values
+def _are_identical(place: Tensor, values: Tensor) -> bool:
+    is_same_size = place.numel() == values.numel()
+    return is_same_size and torch.equal(bits_of(place), bits_of(values.to(place).view(place.shape)))

@@ -78,7 +78,7 @@ def main(folder: str, cases: list[str]) -> None:
         if has_prefix:
             job = job or patches.start(options(engine, script))
             job.configure(Options.parse(options(engine, script)))
-            job.script.passes = Passes()  # it has learned the habits of another script
+            job.script.passes = Passes()  # it has counted the passes of another script
             _CONNECTIONS.clear()  # their groups have been closed
         outcome = run(engine, script, rank, Path(folder, f"{case} {has_prefix}"))
         has_fallen_back = job is not None and not job.options.has_local_steps

@@ -12,9 +12,9 @@ from typing import Any
 
 import torch
 
+from consensus_opt._prefix.guarantees.common_model import CommonModel
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.cli import main
-from consensus_opt.cli._verify import prefix
 from consensus_opt.optimizer.grad_scaler import ScaledStep
 from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.patching import wrap
@@ -100,7 +100,7 @@ def no_mean_model() -> None:
 
 
 def no_common_model() -> None:
-    prefix.FLAGS += " --no-common-model"
+    wrap(CommonModel, "_show", lambda *_: None)
 
 
 def kept_loss_scale() -> None:

@@ -104,10 +104,9 @@ def train_script(cluster: Cluster, method: Method, is_supervised: bool) -> Run:
         job.script.backward(backward)
 
     if is_supervised:
-        job.script.install(has_common_model=True)
+        job.script.install()
         supervisor = job.follow(optimizer, partial(connect, gpu))
         assert supervisor is not None
-        assert supervisor.common_model.is_enabled
     else:
         job.training.follow(optimizer)
     steps = train(gpu, passes, [optimizer], warm_up=8, steps=STEPS)
