@@ -16,12 +16,14 @@ import torch.distributed as dist
 
 from consensus_opt._prefix.deepspeed_norm import EngineNorm
 from consensus_opt._prefix.deepspeed_weights import register_load_hook, supervise_engine, weights_of
+from consensus_opt._prefix.guarantees.obstacles import READS_MASTERS
 from consensus_opt._prefix.job import PrefixedJob
 from consensus_opt._prefix.notices import say_on_rank_0
 from consensus_opt.backends.replica_size import ranks_per_worker
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.integrations.autopatch.deepspeed import INITIALIZE
 from consensus_opt.methods import Method
+from consensus_opt.patching import after_import, wrap
 
 if TYPE_CHECKING:
     from consensus_opt._prefix.deepspeed_memory import Workers
@@ -38,6 +40,15 @@ _SAVES_OWN = (
 def install(job: PrefixedJob) -> None:
     """Handle the calls of ``deepspeed.initialize``, which importing the package has wrapped."""
     INITIALIZE.handle_with(partial(_initialize, job))
+    reads = partial(_read_masters, job)
+    after_import("deepspeed.utils", lambda utils: wrap(utils, "safe_get_full_fp32_param", reads))
+
+
+def _read_masters(job: PrefixedJob, original: Any, param: Any) -> Any:
+    """The common model takes the place of the model's weights, and not of their masters."""
+    for each in list(job.script.common_models):
+        each.obstacle = READS_MASTERS
+    return original(param)
 
 
 def _initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:

@@ -7,7 +7,8 @@ engines: ``ScriptHooks`` sees what the script does, and a ``Supervisor`` surroun
 guarantee                                    files
 ===========================================  ====================================================
 All ranks read one model.                    ``calls.py``, ``passes.py`` and ``touches.py`` see a
-                                             use; ``common_model.py`` and ``writes.py`` serve it
+                                             use; ``common_model.py``, ``reads.py``,
+                                             ``writes.py`` and ``statistics.py`` serve it
 All ranks get the same gradient norm.        ``norms.py``
 All ranks skip a bad step together.          ``bad_steps.py``
 Buffers get rank 0's values.                 ``buffers.py``

@@ -28,8 +28,9 @@ HIDES_PASS = "the training pass runs no hook of a module, as inside a compiled f
 WRITES_DIFFER = "the script writes other values to the weights on each rank"
 REPLACES = "the script keeps replacing the weights, which drops what a worker has yet to send"
 UNSEEN_WRITES = "the script writes weights through views that it took before the training"
+READS_MASTERS = "the script reads DeepSpeed's master weights, which are the worker's own"
 AVERAGES_DIFFER = "a moving average of the weights differs between the workers"
-REPORTED = ("", COMMUNICATES, HIDES_PASS, REPLACES, UNSEEN_WRITES)
+REPORTED = ("", COMMUNICATES, HIDES_PASS, REPLACES, UNSEEN_WRITES, READS_MASTERS)
 """A rank may find these alone, and tells the others their place here."""
 _TRANSFERS = 3
 """A script may broadcast its weights now and then; in so many steps in a row, it shards updates."""

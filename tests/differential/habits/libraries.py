@@ -96,6 +96,10 @@ class Library:
     def zero_grad(self) -> None:
         self.own.zero_grad()
 
+    def weight(self) -> Tensor:
+        """Read one weight, without a call of any module."""
+        return next(self.own.layers.parameters()).detach().clone()
+
     def state(self) -> dict[str, Tensor]:
         return copy.deepcopy(self.own.state_dict())
 
@@ -159,6 +163,10 @@ class FSDP(Library):
 
     def clip(self) -> Tensor:
         return super().clip().full_tensor()
+
+    def weight(self) -> Tensor:
+        weight = next(self.own.layers.parameters())
+        return weight.full_tensor() if hasattr(weight, "full_tensor") else weight
 
     def state(self) -> dict[str, Tensor]:
         return {
@@ -252,6 +260,10 @@ class ZeRO(Library):
     def _gathered(self, **options: Any) -> AbstractContextManager[Any]:
         parameters = list(self.own.parameters())
         return self.deepspeed.zero.GatheredParameters(parameters, **options)
+
+    def weight(self) -> Tensor:
+        with self._gathered():
+            return super().weight()
 
     def state(self) -> dict[str, Tensor]:
         with self._gathered():

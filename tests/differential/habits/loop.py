@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from tests.differential.habits.libraries import DDP, Accelerate, Library
 from tests.differential.habits.scripts import (
+    FALLBACKS,
     INTERVAL,
     STEPS,
     VALIDATION,
@@ -57,6 +58,8 @@ class Loop:
                 library.backward(loss)
         has_updated = library.update()
         self.outcome.decisions.append((has_updated, step, *library.scheduler.get_last_lr()))
+        if step % 5 == 4 and self.script.update not in FALLBACKS:
+            self.outcome.decisions.append(("reads", library.weight().sum().item()))
         if self.script.extra == "clamp":
             library.own.clamp()
         if self.script.extra == "moving average":
