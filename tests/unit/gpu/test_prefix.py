@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from benchmarks.simulated_gpu.cluster import Cluster, Steps, time_host_messages, train
 from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
 from consensus_opt import ConsensusOptimizer, Method, controlled_streaming, dppf
+from consensus_opt._prefix.guarantees.norms import NORMS
 from consensus_opt._prefix.guarantees.supervisor import Supervisor
 from consensus_opt._prefix.job import PrefixedJob
 from consensus_opt._prefix.options import Options
@@ -102,6 +103,7 @@ def train_script(cluster: Cluster, method: Method, is_supervised: bool) -> Run:
         leads.append(gpu.compute_stream.time - gpu.host.time)
         model(inputs)
         job.script.backward(backward)
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
 
     if is_supervised:
         job.script.install()
@@ -115,6 +117,7 @@ def train_script(cluster: Cluster, method: Method, is_supervised: bool) -> Run:
 
 def both_ways(_: int) -> dict[tuple[str, bool], Run]:
     cluster = Cluster(SimulatedGPU())
+    NORMS.install()
     vars(torch.cuda)["mem_get_info"] = lambda _: (1 << 36, 1 << 36)
     warnings.filterwarnings("ignore", ".*identical gradients")  # the peers echo this rank
     found = {
