@@ -67,7 +67,7 @@ class _Progress:
     def saved_model(self) -> str:
         """Return the summary's sentence on the saved model, if it needs one of the prefix."""
         if self.has_common_model:
-            return "Whatever the script has evaluated or saved is the workers' mean at that step."
+            return "Evaluations and saves got the workers' mean, unless they came in every step."
         if self.needs_average:
             return "What the script has saved is worker 0's model."
         return ""
