@@ -48,7 +48,9 @@ def train(model: nn.Module, optimizer: Any, rank: int, steps: int = 3) -> None:
 
 
 def weights(model: nn.Module) -> list[float]:
-    return nn.utils.parameters_to_vector(model.parameters()).tolist()
+    """Return what is in place, which after a step is the worker's own, unseen by the prefix."""
+    with torch._C.DisableTorchFunctionSubclass():
+        return nn.utils.parameters_to_vector(model.parameters()).tolist()
 
 
 def are_identical(model: nn.Module) -> bool:

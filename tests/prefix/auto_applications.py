@@ -69,7 +69,7 @@ def fit(
         model.train()
         step(loss_of(model, rank, number, rank if number >= 30 else None))
         marks += "=" if len(set(map(tuple, gather(weights(model))))) == 1 else "x"
-        if number % 5 == 4 or number >= 30:  # a small batch in every step would be a teacher's
+        if number % 5 == 4 or number >= 30:
             inputs = _CENTRES.repeat(10 if number >= 30 else 1, 1)
             model.eval()
             with torch.no_grad():
