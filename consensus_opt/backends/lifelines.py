@@ -17,13 +17,13 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import psutil
 import torch.distributed as dist
 
 from consensus_opt._log import warn, write
-from consensus_opt.backends import launcher, process_groups, threads
+from consensus_opt.backends import launcher, process_groups, stores, threads
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.stores import CONNECT_SECONDS, LOOPBACK, machine, own_address, own_host
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
@@ -31,6 +31,7 @@ from consensus_opt.transports.raise_on_all_ranks import gather_texts
 PATIENCE = "CONSENSUS_OPT_PATIENCE"
 _RUNNING: WeakKeyDictionary[Any, _Lifelines] = WeakKeyDictionary()
 """Those of the present job. They end with their key, such as torch's default group."""
+_WATCHED_GROUPS: WeakSet[Any] = WeakSet()
 
 
 class Machine(NamedTuple):
@@ -58,8 +59,9 @@ def patience() -> int:
 def watch_default_group() -> None:
     """Watch the machines of torch's default group. The ranks meet later, so this never waits."""
     group = dist.group.WORLD
-    if group is None or group in _RUNNING or group.size() in (1, launcher.local_size()):
+    if group is None or group in _WATCHED_GROUPS or group.size() in (1, launcher.local_size()):
         return
+    _WATCHED_GROUPS.add(group)
     lifelines = _Lifelines(own_address(os.getenv("MASTER_ADDR", ""), socket.gethostname()))
     keys = [f"lifelines/{rank}" for rank in range(group.size())]
     with suppress(RuntimeError), process_groups.fresh_store() as store:  # MPI's is a dummy
@@ -104,8 +106,8 @@ class _Lifelines:
         self._ends_process = ends_process
         port = 0
         if host:  # nothing accepts the connections: the kernel keeps them in its backlog
-            family = socket.AF_INET6 if ":" in host else socket.AF_INET
-            self._listener = socket.create_server((host, 0), family=family, backlog=65535)
+            self._listener = stores.listen(host, 0)
+            self._listener.listen(socket.SOMAXCONN)
             port = self._listener.getsockname()[1]
         addresses = [each.address for found in psutil.net_if_addrs().values() for each in found]
         self.own = Machine(machine(), socket.gethostname(), host, port, addresses, [])
@@ -122,6 +124,8 @@ class _Lifelines:
             if texts := self._read_all():
                 self._read_all = list
                 self._connect([Machine(*json.loads(text)) for text in texts])
+                if not self.lines and self in _RUNNING.values():  # the job has one machine
+                    _RUNNING.clear()
         for line in list(self.lines):
             try:
                 line.recv(1)
