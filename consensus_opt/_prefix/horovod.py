@@ -55,8 +55,8 @@ def _patch(job: PrefixedJob, horovod: Any) -> None:
     if _is_elastic():
         wrap(horovod.elastic, "run_fn", resets.run)
     if _is_elastic() or os.environ.get("HOROVOD_CROSS_SIZE", "1") != "1":
-        # After a stall of the link, TCP may pause for as long again. Horovod would allow 30 s.
-        os.environ.setdefault("HOROVOD_GLOO_TIMEOUT_SECONDS", str(max(30, 3 * patience())))
+        # Its 30 s are too few for a new worker's start, and for a stall with TCP's pause after it.
+        os.environ.setdefault("HOROVOD_GLOO_TIMEOUT_SECONDS", str(max(300, 3 * patience())))
     for name in (*filter(needs_guard, dir(horovod)), *_REPLACED):
         _wrap_everywhere(horovod, name, partial(guards.call, name))
     guards.guarded_join = horovod.join
