@@ -1,15 +1,20 @@
-"""Times `auto()` in a job, and then, in the same job, each method that it was allowed to choose."""
+"""Times `auto()` in a job, and then, in the same job, each method that it was allowed to choose.
+
+The speed of real cores drifts by more than the differences that matter. So there a twin of the
+training finds the fastest method, and then takes short turns with `auto()`.
+"""
 
 from __future__ import annotations
 
 import logging
 from dataclasses import replace
+from statistics import fmean
 from typing import Any, Protocol
 
 from benchmarks import network
 from benchmarks.common.ranks import run_ranks
 from benchmarks.common.store import Run
-from benchmarks.ladder.jobs import PHASE, Job
+from benchmarks.ladder.jobs import PHASE, STARTS, Job
 from benchmarks.ladder.real import OPEN, RealTraining
 from benchmarks.ladder.simulated import SimulatedTraining
 from benchmarks.ladder.tables import FAR
@@ -24,6 +29,8 @@ _TRIAL, _WARM_UP, _TIMED = 4, 20, 24
 """The steps of a method: to see whether it can win, for its control to settle, and on the clock."""
 _HOPELESS = 4
 """A method whose first steps take so many times those of `auto()` gets no more."""
+_TURNS, _TURN, _SECONDS_OF_TURNS = 8, 8, 20
+"""Each of two real trainings has at most so many turns of so many steps, and they end in time."""
 _NO_LINK = 1e-3
 _TIMEOUT = 1800
 
@@ -74,27 +81,29 @@ class _Race:
     def _affordable(self, steps: int, step: float) -> int:
         return max(_TRIAL, round(min(steps, self._training.patience / step)))
 
-    def time_auto(self) -> Run:
-        """Return its mean step, and what its start has cost beyond such steps.
-
-        Behind a link that flaps, the mean is that of the whole job.
-        """
+    def time_start(self) -> tuple[int, float]:
+        """Return the steps and the seconds until `auto()` has settled, or of a job that flaps."""
         training = self._training
         self._begin()
         begun = training.now()
         training.optimizer.set_method(auto())  # it probes the link, which the start has to pay for
         self._take(1)
-        start = training.now() - begun
         if self._job.fast_link:
-            seconds = start + self._take(_FLAPPING_STEPS - 1)
-            return {"auto": training.slowest(seconds) / _FLAPPING_STEPS}
+            self._take(_FLAPPING_STEPS - 1)
         while not training.optimizer._tuner.is_settled and self._steps < _LONGEST_START:
-            start += self._take(1)
-        start_steps = self._steps
-        seconds = training.slowest(self._take(_TRIAL))
-        further = self._affordable(_AUTO_STEPS - _TRIAL, seconds / _TRIAL)
-        step = (seconds + training.slowest(self._take(further))) / (_TRIAL + further)
-        return {"auto": step, "start_steps": start_steps, "start": start - start_steps * step}
+            self._take(1)
+        return self._steps, training.slowest(training.now() - begun)
+
+    def mean_step(self, steps: int) -> float:
+        """Take so many steps, and return their mean on the slowest rank."""
+        return self._training.slowest(self._take(steps)) / steps
+
+    def take_turn(self) -> float:
+        """Return the mean step of a turn. Its first meets the other's round, and is left out."""
+        if tuner := self._training.optimizer._tuner:
+            tuner._members.stopwatch.running = None  # the other's turn is no step of this job
+        self._take(1)
+        return self.mean_step(_TURN)
 
     def is_out_of_reach(self, rung: Rung, step: float) -> bool:
         """Tell whether the bytes of identical workers alone take far longer than such a step."""
@@ -113,29 +122,64 @@ class _Race:
         self._begin()
         if self._job.fast_link:
             self._take(PHASE)
-            return training.slowest(self._take(2 * PHASE)) / (2 * PHASE)
-        step = training.slowest(self._take(_TRIAL)) / _TRIAL
+            return self.mean_step(2 * PHASE)
+        step = self.mean_step(_TRIAL)
         if step > _HOPELESS * step_of_auto:
             return step
         if rung.streams:
-            steps = self._affordable(_WARM_UP, step)
-            step = training.slowest(self._take(steps)) / steps
-        steps = self._affordable(_TIMED, step)
-        return training.slowest(self._take(steps)) / steps
+            step = self.mean_step(self._affordable(_WARM_UP, step))
+        return self.mean_step(self._affordable(_TIMED, step))
+
+    def time_rungs(self, rungs: list[Rung], step_of_auto: float) -> dict[str, float]:
+        within_reach = [each for each in rungs if not self.is_out_of_reach(each, step_of_auto)]
+        return {each.name: self.time_rung(each, step_of_auto) for each in within_reach}
+
+
+def _in_turns(job: Job, race: _Race, training: RealTraining) -> Run:
+    """Time `auto()` beside the fastest method, or the next one if it comes to rule that out."""
+    tuner = training.optimizer._tuner
+    step = race.mean_step(_TRIAL)
+    training.set_link(_NO_LINK)
+    twin = _Race(job, training.twin())
+    seconds = twin.time_rungs(tuner.rungs, step)
+    running = list(seconds)[-1]
+    for name in sorted(seconds, key=seconds.__getitem__):
+        rival = next((each for each in tuner.rungs if each.name == name), None)
+        if rival is None:
+            continue
+        if name != running:
+            twin.time_rung(rival, step)
+        running = name
+        count = min(_TURNS, round(_SECONDS_OF_TURNS / _TURN / (step + seconds[name])))
+        turns = [(race.take_turn(), twin.take_turn()) for _ in range(max(2, count))]
+        if any(each.name == name for each in tuner.rungs):
+            break
+    own, others = map(fmean, zip(*turns, strict=True))
+    return {"auto": own, "rungs": {running: others}, "screened": seconds, "turns": turns}
 
 
 def _race(rank: int, job: Job, namespaces: list[str]) -> Run:
     logging.getLogger("consensus_opt").setLevel(logging.ERROR)
     training = RealTraining(job, rank, namespaces) if job.is_real else SimulatedTraining(job)
     race = _Race(job, training)
-    found = race.time_auto()
-    optimizer = training.optimizer
-    rungs = optimizer._tuner.rungs
-    running = replace(optimizer.method, auto=None)
-    found["chosen"] = next(each.name for each in rungs if each.method == running)
+    steps, seconds = race.time_start()
+    found: Run = {}
+    if job.fast_link:
+        found["auto"] = seconds / steps
+    elif isinstance(training, RealTraining) and job not in STARTS:
+        found = _in_turns(job, race, training)
+    else:
+        found["auto"] = race.mean_step(_AUTO_STEPS)
+    if not job.fast_link:
+        found |= {"start_steps": steps, "start": seconds - steps * found["auto"]}
+    rungs = training.optimizer._tuner.rungs
+    running = replace(training.optimizer.method, auto=None)
+    chosen = next(each for each in rungs if each.method == running)
+    found["chosen"] = chosen.name
     found["decisions"] = [each.decision for each in training.records if each.decision]
-    within_reach = [each for each in rungs if not race.is_out_of_reach(each, found["auto"])]
-    found["rungs"] = {each.name: race.time_rung(each, found["auto"]) for each in within_reach}
+    if "rungs" not in found:
+        is_far_and_real = job.is_real and job in STARTS  # its other rungs would take minutes
+        found["rungs"] = race.time_rungs([chosen] if is_far_and_real else rungs, found["auto"])
     return job._asdict() | {"computation": training.computation} | found
 
 

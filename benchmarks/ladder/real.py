@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import time
 from collections.abc import Sequence
@@ -58,7 +59,7 @@ class RealTraining:
         patience: The seconds after which a window of slow steps ends early.
     """
 
-    patience = 10.0
+    patience = 3.0
 
     def __init__(self, job: Job, rank: int, namespaces: Sequence[str]) -> None:
         self._job = job
@@ -70,6 +71,10 @@ class RealTraining:
         alone = {"LOCAL_RANK": "0", "LOCAL_SIZE": "1", "LOCAL_WORLD_SIZE": "1"}
         os.environ.update(network.environment(rank, job.nodes), **alone, DS_ACCELERATOR="cpu")
         dist.init_process_group("gloo")
+        if job.engine == "Horovod":
+            from benchmarks.ladder import horovod
+
+            horovod.start(rank, job.nodes)
         torch.manual_seed(0)
         self._centres = 0.1 * torch.randn(_CLASSES, MODELS[job.model].width)
         self.computation = self._time_bare_steps()
@@ -77,6 +82,13 @@ class RealTraining:
         self._bytes = sum(each.nbytes for each in model.parameters())
         self._wrap(model)
         torch.manual_seed(1 + rank)
+
+    def twin(self) -> RealTraining:
+        """Return a second training in the same process, with a model of its own; collective."""
+        other = copy.copy(self)
+        other.records = []
+        other._wrap(self._new_model())
+        return other
 
     def _new_model(self) -> nn.Module:
         seconds = _SLEEP / 3 / _STAGES / self._job.passes
@@ -121,7 +133,6 @@ class RealTraining:
         elif job.engine == "Horovod":
             from benchmarks.ladder import horovod
 
-            horovod.start(self._rank, job.nodes)
             options |= {"method": method, "backward_passes_per_step": job.passes}
             named = model.named_parameters()
             self.optimizer = horovod.DistributedOptimizer(self._inner(model), named, **options)

@@ -71,5 +71,5 @@ def test_a_real_job_runs_the_methods_that_it_may_choose(engine: str) -> None:
     if reason := network.obstacle():
         pytest.skip(reason)
     run = race.run(Job("test", "none", 2, engine, model="LoRA", passes=2))
-    assert {"4 bits", "streaming"} <= set(run["rungs"])
+    assert {"4 bits", "streaming"} <= set(run["screened"])
     assert run["decisions"]
