@@ -8,6 +8,7 @@ import pytest
 
 from benchmarks import network
 from benchmarks.common import store
+from benchmarks.common.launchers import ROOT
 from benchmarks.ladder import jobs, race, tables
 from benchmarks.ladder.__main__ import _missing, main
 from benchmarks.ladder.jobs import Job
@@ -30,6 +31,20 @@ def test_the_drawn_jobs_have_every_value_of_every_dimension() -> None:
     assert {job.no_sync for job in DRAWN if job.passes > 1} == {False, True}
     assert min(job.link for job in DRAWN) < 0.5
     assert max(job.link for job in DRAWN) > 300
+
+
+def test_the_manual_has_the_summary_of_the_stored_runs() -> None:
+    runs = store.read(ROOT / "benchmarks" / "results" / "ladder.json")
+    results = (ROOT / "docs" / "results.md").read_text()
+    assert not _missing(
+        [job for job in (*DRAWN, *jobs.STARTS, *jobs.FLAPPING) if not job.is_real], runs
+    )
+    assert f"\n\n{tables.summary(DRAWN, runs)}\n\n" in results
+    starts = [
+        tables.start_steps(run) for run in store.select(runs, gpu="simulated") if "start" in run
+    ]
+    late = sum(each > tables.START_LIMIT for each in starts)
+    assert f"in {late} simulated jobs, and {max(starts):.0f} in the worst" in results
 
 
 def test_only_a_real_miss_is_run_again_and_only_once() -> None:
