@@ -167,7 +167,8 @@ class PrefixedJob:
         workers = optimizer.workers
         workers.monitor.sinks = [*workers.monitor.sinks, *self.sinks(self._optimizers)]
         self._optimizers += 1
-        if workers.method.auto is None or workers.method.auto.link:  # else auto() probes
+        auto = workers.method.auto
+        if not (workers.method.follows_link or (auto and not auto.link)):  # these time the link
             workers.monitor.log.bandwidth = small_probe(workers, workers.engine.parameters())
         if not workers.has_rounds and workers.method.auto is None:
             if workers.saves_method:

@@ -79,10 +79,10 @@ class Logs:
     def _finish(self) -> None:
         *others, last = self._muted
         if others and LOG.isEnabledFor(logging.INFO):
-            sent = Quantity(sum(each.figures()["bytes_sent"] for each in others), "B")
+            sent = Quantity(sum(each.figures()["link_bytes"] for each in others), "B")
             say_on_rank_0(
                 f"The log leaves out {len(others)} of the script's optimizers, with which this "
-                f"process sent {sent.render(prec=2)}."
+                f"worker sent {sent.render(prec=2)}."
             )
         last.is_muted = False
         last.finish()

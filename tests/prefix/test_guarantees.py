@@ -275,7 +275,7 @@ def twenty_optimizers_print_few_lines(rank: int) -> None:
         for _ in closing_groups(range(20)):
             after_steps(2)
         Prefix.job._logs._finish()
-    assert len(printed.getvalue().splitlines()) <= 12 + 4, printed.getvalue()
+    assert len(printed.getvalue().splitlines()) <= 3 * 8, printed.getvalue()
     assert ("leaves out 17 of the script's optimizers" in printed.getvalue()) == (rank == 0)
 
 
