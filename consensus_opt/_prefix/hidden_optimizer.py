@@ -44,6 +44,7 @@ class HiddenOptimizer(ConsensusOptimizer):
         self, job: PrefixedJob, optimizer: Optimizer, method: Method, **options: Any
     ) -> None:
         carried = state_dicts.take_carried(optimizer)
+        job.script.find_views(Engine(optimizer).parameters())
         super().__init__(optimizer, method, broadcast=False, **options)
         self._load(carried)
         self.workers.expect_averaged_gradients()

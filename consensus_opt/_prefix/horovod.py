@@ -232,6 +232,7 @@ def _create_optimizer(
     model = None
     if job.options.has_local_steps:
         others = [pair[1] for pair in named if isinstance(pair, tuple)]
+        job.script.find_views(Engine(arguments["optimizer"]).parameters())
         model = find_model(Engine(arguments["optimizer"]).parameters(), others)
     optimizer = hvd.DistributedOptimizer(
         **arguments,

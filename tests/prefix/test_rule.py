@@ -151,6 +151,30 @@ def a_teacher_sees_the_common_model_before_or_inside_the_training_pass(rank: int
 
 
 @CHECKS.add
+def a_hook_of_the_step_reads_the_common_model_also_through_an_old_state_dict(rank: int) -> None:
+    ddp = DDP(network())
+    live = ddp.module.state_dict()["0.weight"]
+    average = live.clone()
+    optimizer = adam(ddp)
+    optimizer.register_step_post_hook(lambda *_: average.lerp_(live, 0.1))
+    train(ddp, optimizer, steps=range(10))
+    assert not are_equal(own_weights(ddp))
+    assert are_equal(average)
+    assert not torch.equal(average, network()[0].weight)
+
+
+@CHECKS.add
+def an_evaluation_may_take_gradients_of_its_inputs(rank: int) -> None:
+    def forces(ddp: DDP, step: int) -> None:
+        for _ in range(3):
+            inputs = INPUTS.clone().requires_grad_()
+            assert are_equal(*torch.autograd.grad(ddp.module.eval()(inputs).sum(), inputs))
+        ddp.train()
+
+    assert torch.equal(trained(forces), trained())
+
+
+@CHECKS.add
 def a_closure_follows_the_rule_too(rank: int) -> None:
     ddp, optimizer = after_steps(6)
 
@@ -425,13 +449,13 @@ def slow_weights_that_replace_the_fast_ones_get_identical_workers(rank: int) -> 
 
 
 @CHECKS.add
-def a_write_through_an_old_view_stays_and_gets_identical_workers(rank: int) -> None:
+def a_write_through_numpy_stays_and_gets_identical_workers(rank: int) -> None:
     ddp = DDP(network())
-    view = ddp.module[0].weight.data
+    view = ddp.module[0].weight.data.numpy()
     train(ddp, optimizer := adam(ddp), steps=range(6))
-    view.fill_(0.5)
+    view.fill(0.5)
     assert (ddp.state_dict()["module.0.weight"] == 0.5).all()
-    with saying(FALLS_BACK, "views that it took before"):
+    with saying(FALLS_BACK, "writes weights past torch"):
         train(ddp, optimizer, steps=range(6, 16))
 
 
@@ -440,7 +464,7 @@ def a_moving_average_that_parts_is_repaired(rank: int) -> None:
     ddp = DDP(network())
     optimizer = adam(ddp)
     average = AveragedModel(ddp.module, multi_avg_fn=get_ema_multi_avg_fn(0.9))
-    optimizer.register_step_post_hook(lambda *_: average.update_parameters(ddp.module))
+    optimizer.register_step_pre_hook(lambda *_: average.update_parameters(ddp.module))
     with saying(FALLS_BACK, "a moving average of the weights differs"):
         train(ddp, optimizer, steps=range(16))
     assert are_equal(read(average))

@@ -1,7 +1,7 @@
 """Finds a moving average of the weights that parts between the workers.
 
 One that the script updates between its steps reads the common model, and stays equal. One that it
-updates inside the training pass or the optimizer's step follows the worker.
+updates inside the training pass, or inside the optimizer, follows the worker.
 """
 
 from __future__ import annotations

@@ -36,7 +36,10 @@ from consensus_opt.rounds._common import CommonValues
 from consensus_opt.rounds.mean_on_request import Mean, MeanOnRequest, Offer
 from consensus_opt.transports.tensors import without_autocast
 
-_COPIES_OUT = {"clone", "cpu", "numpy", "__deepcopy__", "__reduce_ex__"}
+_COPIES_OUT = {
+    *("clone", "copy_", "to", "cpu", "numpy", "float", "half", "bfloat16"),
+    *("__deepcopy__", "__reduce_ex__"),
+}
 """With these a script takes a snapshot, weight by weight."""
 _HABIT, _PAUSE = 3, 16
 """So many writes to a weight, with at most so many steps between two, are a habit."""

@@ -1,7 +1,7 @@
 """Tells the training pass from all other uses of the weights.
 
 It is a call of a module in training mode that records gradients, and lasts until the backward pass.
-Any other use that records gradients counts from the time that a gradient has come back through it.
+Any other use counts once a gradient has come back through it, and a step has followed.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ class Passes:
         self.count = 0
         self.compiled = 0
         self._training_uses: Any = WeakIdKeyDictionary()  # their names, by module or by weight
+        self._reached: Any = WeakIdKeyDictionary()  # likewise, by a gradient since the last step
 
     def trains(self, module: nn.Module) -> bool:
         """Tell whether a call of this module that begins now belongs to the training pass."""
@@ -42,6 +43,7 @@ class Passes:
         module = unwrapped(module)
         if module.training:
             self._training_uses.pop(module, None)
+            self._reached.pop(module, None)
         return module.training or self.awaits_backward or module in self._training_uses
 
     def has_trained(self, weight: Tensor, name: str) -> bool:
@@ -61,8 +63,16 @@ class Passes:
 
     def _note_gradient(self, used: ref[Any], name: str, _: Any) -> None:
         if (found := used()) is not None:
-            self._training_uses.setdefault(found, set()).add(name)
-            self.count += 1
+            self._reached.setdefault(found, set()).add(name)
+
+    def note_step(self) -> None:
+        """Take note that an optimizer has used the gradients."""
+        self.awaits_backward = False
+        self.has_gradients = False
+        self.count += bool(self._reached)
+        for used, names in self._reached.items():
+            self._training_uses.setdefault(used, set()).update(names)
+        self._reached.clear()
 
 
 def unwrapped(module: nn.Module) -> nn.Module:

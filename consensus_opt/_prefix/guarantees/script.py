@@ -49,6 +49,7 @@ class ScriptHooks:
         trained: Its keys are the parameters that such optimizers have held.
         trained_modules: The modules that the script has called in order to train them.
         other_modules: Those that it has called otherwise, or has made as copies.
+        find_views: Lets the views that the script holds of some weights be watched too.
         has_shown_nan: Whether the latest backward pass has given any optimizer NaN on purpose.
     """
 
@@ -63,6 +64,7 @@ class ScriptHooks:
         self.collectives = ScriptCollectives()
         self._calls = OutermostCalls(self._begin_pass, self._end_pass)
         self._watch = Watch(self._use)
+        self.find_views = self._watch.find_views
         self._is_training_pass = False
         self._is_in_backward = False
 
@@ -86,8 +88,7 @@ class ScriptHooks:
     def note_step(self) -> None:
         """Take note of a step, and of the thread that trains."""
         self._calls.thread = threading.get_ident()
-        self.passes.awaits_backward = False
-        self.passes.has_gradients = False
+        self.passes.note_step()
 
     def note_collective(self, arguments: list[Any], ranks: Collection[int]) -> None:
         """Take note of a call in which the script sends these tensors between these ranks."""

@@ -27,6 +27,7 @@ from consensus_opt._prefix.guarantees.norms import NORMS
 from consensus_opt._prefix.guarantees.script import ScriptHooks
 from consensus_opt._prefix.guarantees.setup import start_common_model
 from consensus_opt._prefix.guarantees.statistics import Statistics, find_slots
+from consensus_opt._prefix.guarantees.step_hooks import LateHooks
 from consensus_opt._prefix.guarantees.watchdog import Watchdog
 from consensus_opt._prefix.guarantees.weights import Weights
 from consensus_opt._prefix.notices import say_on_rank_0
@@ -117,6 +118,7 @@ class Supervisor:
         self._steps_without_pass = 0
         self._averages = MovingAverages(job.script.trained)
         self._averages_at = 0
+        self._late_hooks = LateHooks()
         self.bad_steps = BadSteps(workers)
         self._buffers = BroadcastBuffers(workers.inventory)
         self._update = obstacles.UpdateWatch(
@@ -144,7 +146,7 @@ class Supervisor:
         optimizer._optimizer_step_pre_hooks.move_to_end(hook.id, last=False)  # before any reader
         optimizer.register_step_post_hook(self._after_step)
         optimizer._on_risk = self._fall_back_at_risk
-        optimizer._after_all = self._script.watch
+        optimizer._after_all = self._after_all
         optimizer.register_load_state_dict_pre_hook(lambda *_: self._script.show(lambda _: True))
         optimizer.register_load_state_dict_post_hook(lambda _: self.common_model.forget())
 
@@ -192,6 +194,9 @@ class Supervisor:
         if not self._workers.has_rounds:
             return
         self._claim_parameters()
+        if not self._workers.engine.weights():  # DeepSpeed has yet to copy what a hook writes
+            for each in optimizer, optimizer.inner:
+                self._late_hooks.postpone(each)
         self._update.begin_step()
         self.common_model.before_step()
         has_closure = any(map(callable, (*args[1:], *kwargs.values())))
@@ -240,6 +245,11 @@ class Supervisor:
             self.optimizer._defer(self._fall_back)
         else:
             self._refresh_common_model()
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _after_all(self) -> None:
+        self._script.watch()
+        self._late_hooks.run()
 
     def _claim_parameters(self) -> None:
         """Tell the others which parameters this optimizer trains, and find those that none does."""

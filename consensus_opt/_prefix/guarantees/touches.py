@@ -6,14 +6,16 @@ script takes of them. A pass or a step gets plain parameters, and so costs what 
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import cache
 from itertools import chain
 from typing import Any, Protocol
 from weakref import ref
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch._C import DisableTorchFunctionSubclass
 from torch.overrides import handle_torch_function, has_torch_function_unary
 from torch.utils.weak import WeakIdKeyDictionary
@@ -72,6 +74,14 @@ class Watch:
     def _tensors(self) -> list[Tensor]:
         models = filter(None, (each() for each in self._models))
         return [*chain(*(each.watched for each in models)), *self._owners] if self.is_on else []
+
+    def find_views(self, weights: Iterable[Tensor]) -> None:
+        """Adopt the views that exist already, as in a state dict; call it before we make any."""
+        by_address = {each.data_ptr(): each for each in weights if type(each) is nn.Parameter}
+        for each in gc.get_objects():
+            if type(each) is Tensor and each.layout == torch.strided and each.numel():
+                with suppress(KeyError, RuntimeError):  # some tensors have no address
+                    self._owners[each] = by_address[each.data_ptr()]
 
     def owner(self, tensor: Tensor) -> Tensor:
         """Return the weight of which this is a view, or else the tensor itself."""

@@ -227,7 +227,7 @@ class Weight:
 
 
 class UnseenWrites:
-    """Compares checksums of the weights, for writes through a view that is older than the watch.
+    """Compares checksums of the weights, for writes that the watch cannot see, as NumPy's.
 
     Streaming computes them in each step anyway, and then they are not computed twice.
     """
