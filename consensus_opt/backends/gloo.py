@@ -108,6 +108,12 @@ class GlooTransport(TorchTransport):
         threads.call_within(CONNECT_SECONDS, read)
         return any(int(number) > self._gathers for number in numbers)
 
+    def all_gather(self, flat: Tensor) -> None:
+        """Ask for the staging first, because a node's transport connects NCCL at that question."""
+        host = HostStaging([flat], [flat], self._needs_host)
+        super().all_gather(host[flat])
+        host.copy_back()
+
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
         self.wait_for_round()
         host = HostStaging([flat], [flat], self._needs_host)
