@@ -124,7 +124,6 @@ class Training:
         for supervisor, progress in (self._in_loop or {}).items():
             common_model = supervisor.common_model
             if progress.needs_average:
-                supervisor.hide()
                 if workers_differ(supervisor.optimizer.workers):
                     _average(supervisor.optimizer, supervisor)
                 common_model.note_equal()

@@ -77,6 +77,7 @@ class Workers:
     def __init__(self, keeper: Keeper) -> None:
         self._keeper = keeper
         self._skips_update = False
+        self.before_handshake: Callable[[], None] = lambda: None
 
     def follow(self, keeper: Keeper) -> None:
         """Use the keeper of a new method."""
@@ -104,6 +105,7 @@ class Workers:
 
         ``extra`` describes what else has to be identical.
         """
+        self.before_handshake()  # the prefix puts the worker's own weights in place
         self._keeper.drain()
         with self._keeper.context.guard.hold():
             return self._keeper.checks.before_call(call, extra)

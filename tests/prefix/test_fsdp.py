@@ -77,7 +77,9 @@ def sharded(model: Any = None, **options: Any) -> Any:
 
 
 def whole(model: nn.Module) -> Tensor:
-    return torch.cat([p.full_tensor().detach().flatten() for p in model.parameters()])
+    """Return what is in place, which after a step is the worker's own, unseen by the prefix."""
+    with torch._C.DisableTorchFunctionSubclass():
+        return torch.cat([p.full_tensor().detach().flatten() for p in model.parameters()])
 
 
 def of_all_ranks(model: nn.Module) -> list[Any]:

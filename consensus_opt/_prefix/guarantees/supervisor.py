@@ -83,7 +83,6 @@ class Supervisor:
 
     Attributes:
         number: Identifies it among those of the job.
-        hide: Gives all models this worker's own weights.
         may_skip: Tells whether the script can skip the next step, and still reach its last one.
     """
 
@@ -99,7 +98,6 @@ class Supervisor:
         self.may_skip: Callable[[], bool] = lambda: True
         self._job = job
         self._script = job.script
-        self.hide = job.script.hide
         self._workers = workers = optimizer.workers
         self._connect = connect = partial(connect_watched, workers, connect)
         self._channel = Channel(connect)
@@ -147,6 +145,7 @@ class Supervisor:
         optimizer.register_step_post_hook(self._after_step)
         optimizer._on_risk = self._fall_back_at_risk
         optimizer._after_all = self._after_all
+        self._workers.before_handshake = self._script.hide
         optimizer.register_load_state_dict_pre_hook(lambda *_: self._script.show(lambda _: True))
         optimizer.register_load_state_dict_post_hook(lambda _: self.common_model.forget())
 
@@ -443,7 +442,6 @@ class Supervisor:
         is_wanted = self.is_active and workers.method.exact_mean and not self._is_paused
         if not (is_wanted and common_model.lacks_mean):
             return
-        self.hide()
         workers.handshake(Call.AVERAGED)
         with workers.guard.hold():
             mean = self._copy_of_weights()
