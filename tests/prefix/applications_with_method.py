@@ -126,6 +126,12 @@ def accelerate() -> None:
     torch.multiprocessing.start_processes(forked_rank, nprocs=2, start_method="fork")
 
 
+def in_place(model: nn.Module) -> list[torch.Tensor]:
+    """Return the weights that after a step are the worker's own, unseen by the prefix."""
+    with torch._C.DisableTorchFunctionSubclass():
+        return [each.detach().clone() for each in model.parameters()]
+
+
 def horovod() -> None:
     """It takes 7 steps, and resumes after 4 as Horovod's examples do: only rank 0 loads."""
     import horovod.torch as hvd
@@ -145,7 +151,7 @@ def horovod() -> None:
         return model, optimizer
 
     def equal_tensors(model: nn.Module) -> set[bool]:
-        first, second = hvd.allgather_object([*model.parameters(), model[1].running_mean])
+        first, second = hvd.allgather_object([*in_place(model), model[1].running_mean])
         return set(map(torch.equal, first, second))
 
     hvd.init()

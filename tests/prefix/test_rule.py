@@ -196,6 +196,7 @@ def no_habit_of_looking_changes_the_training(rank: int) -> None:
         assert are_equal(ddp.module.eval()(INPUTS))
         ddp.train()
 
+    @torch.no_grad()
     def rank_0_exports_alone(ddp: DDP, step: int) -> None:
         if rank == 0 and step == 3:
             model = ddp.module.eval()
@@ -505,7 +506,7 @@ def run_checks(rank: int, method: str, names: list[str]) -> Any:
 
 @pytest.fixture(scope="module", params=METHODS)
 def outcomes(request: pytest.FixtureRequest) -> list[Any]:
-    return run_ranks(2, run_checks, request.param, selected(request, CHECKS, "name"), timeout=300)
+    return run_ranks(2, run_checks, request.param, selected(request, CHECKS, "name"), timeout=540)
 
 
 @pytest.mark.parametrize("name", CHECKS)

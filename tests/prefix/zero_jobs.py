@@ -19,7 +19,7 @@ import deepspeed
 import pytest
 import torch
 import torch.distributed as dist
-from deepspeed.utils import safe_get_full_fp32_param, safe_get_full_optimizer_state
+from deepspeed.utils.tensor_fragment import safe_get_full_fp32_param, safe_get_full_optimizer_state
 from torch import nn
 
 from tests.prefix.applications import FOLDER, ZERO, case
@@ -85,7 +85,7 @@ def train(engine: Any, until: int) -> Any:
 
 
 def state_of(engine: Any) -> dict[str, Any]:
-    """Return the whole state, as DeepSpeed's own functions gather it."""
+    """Return the whole state, as DeepSpeed's own functions gather it, unseen by the prefix."""
     optimizer = engine.basic_optimizer
     states = list(optimizer.state.values())
     assert all(each["step"] == engine.global_steps for each in states if "step" in each)
@@ -98,7 +98,8 @@ def state_of(engine: Any) -> dict[str, Any]:
         masters = [safe_get_full_fp32_param(each) for each in trained]
         moments = [safe_get_full_optimizer_state(each, key) for each in trained for key in keys]
     else:
-        masters = trained
+        with torch._C.DisableTorchFunctionSubclass():
+            masters = [each.clone() for each in trained]
         moments = [optimizer.state[each][key] for each in trained for key in keys]
     with deepspeed.zero.GatheredParameters(list(engine.module[0].parameters())):
         frozen = engine.module[0].weight.detach().clone()
@@ -261,6 +262,9 @@ def evaluation(job: str) -> None:
     for each in make(setup, seed=1), engine:
         each.load_checkpoint(FOLDER / job / "mean")
         assert evaluate(each) == of_mean
+    engine = train(make(setup), 2)
+    deepspeed.utils.safe_get_full_fp32_param(engine.module[1].weight)  # so the job falls back
+    assert are_identical(train(engine, 10))
 
 
 def without_prefix() -> None:

@@ -79,6 +79,7 @@ class ScriptHooks:
         wrap(torch.amp.grad_scaler.GradScaler, "_unscale_grads_", self._use_gradients)
         for owner in nn.Module, torch.optim.Optimizer:
             wrap(owner, "zero_grad", self._use_gradients)
+        wrap(torch.export, "export", self._export)
         wrap(nn.Module, "__setstate__", self._copy)
         wrap(OptimizeContext, "__init__", self._compile)
         report_transfers(self.note_collective)
@@ -277,6 +278,11 @@ class ScriptHooks:
         self.show(lambda each: each.weights.has_whole_tensors and each.is_in(module))
         with self._unwatched():
             return original(module, *args, **kwargs)
+
+    def _export(self, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+        self.show(lambda each: each.weights.has_whole_tensors)
+        with self._unwatched():
+            return original(*args, **kwargs)
 
     def _use_gradients(self, original: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Pause the watch for a loop over all gradients, which is then several times as fast."""
