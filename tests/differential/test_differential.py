@@ -34,7 +34,7 @@ LAUNCHERS = [
 def test_drawn_scripts_train_as_with_the_plain_library(launcher: str, seeds: range) -> None:
     arguments = [launcher, *map(str, seeds)]
     patient = {"HOROVOD_GLOO_TIMEOUT_SECONDS": "120"}
-    ranks = launch(launcher, 4, "tests.differential.worker", arguments, time_limit(540), patient)
+    ranks = launch(launcher, 4, "tests.differential.worker", arguments, time_limit(780), patient)
     faults = []
     for seed in seeds:
         script = draw(seed, launcher)

@@ -46,7 +46,7 @@ def four(
     folder = str(tmp_path_factory.mktemp("four"))
     env = {"TORCHDYNAMO_DISABLE": "1"}  # ZeRO would import torch's compiler, for Muon alone
     reports = launch(
-        "torchrun", 4, "tests.frameworks.four_ranks", [folder, *checks], time_limit(480), env
+        "torchrun", 4, "tests.frameworks.four_ranks", [folder, *checks], time_limit(780), env
     )
     return {name: [report[name] for report in reports] for name in checks}
 

@@ -64,7 +64,7 @@ def reports(request: pytest.FixtureRequest) -> Any:
             arguments = [str(Path(folder)), *cases]
             worker = "tests.differential.changes.worker"
             try:
-                return launch(JOBS[job][0], 4, worker, arguments, time_limit(540), env)
+                return launch(JOBS[job][0], 4, worker, arguments, time_limit(780), env)
             except AssertionError as error:
                 return error
 

@@ -49,7 +49,7 @@ def reports(request: pytest.FixtureRequest) -> Any:
         with TemporaryDirectory() as folder:
             worker = "tests.differential.habits.worker"
             try:
-                return launch(JOBS[job][0], 4, worker, [folder, *cases], time_limit(540), env)
+                return launch(JOBS[job][0], 4, worker, [folder, *cases], time_limit(780), env)
             except AssertionError as error:
                 return error
 

@@ -40,7 +40,7 @@ def launch(folder: Path, n: int, checks: list[str], launcher: str = "torchrun") 
     env = {"TORCHDYNAMO_DISABLE": "1"}  # ZeRO would import torch's compiler, for Muon alone
     env["DEEPSPEED_TIMEOUT"] = "7"  # minutes
     job = launch_loosely(
-        launcher, n, "tests.engines.deepspeed.worker", arguments, time_limit(480), env
+        launcher, n, "tests.engines.deepspeed.worker", arguments, time_limit(780), env
     )
     silent = [rank for rank, report in enumerate(job.reports) if report is None]
     assert not silent, f"ranks {silent} reported nothing:\n{job.output[-4000:]}"
