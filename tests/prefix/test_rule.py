@@ -335,6 +335,20 @@ def the_perturbation_of_sam_is_the_workers_own(rank: int) -> None:
 
 
 @CHECKS.add
+def each_merge_before_a_restart_reads_the_mean(rank: int) -> None:
+    """ReLoRA would otherwise lose what the workers have not sent yet."""
+    Prefix.restart(steps=100)
+    ddp = DDP(network())
+    optimizer = adam(ddp)
+    weight = ddp.module[3].weight
+    for start in 0, 19:
+        train(ddp, optimizer, steps=range(start, start + 19))
+        with torch.no_grad():
+            assert torch.equal(weight + 0, ddp.module.state_dict()["3.weight"])
+            weight.normal_(std=0.1)
+
+
+@CHECKS.add
 def a_new_write_after_routine_ones_is_saved(rank: int) -> None:
     def write(ddp: DDP, step: int) -> None:
         weight = ddp.module[0].weight.data.clamp_(-0.2, 0.2)

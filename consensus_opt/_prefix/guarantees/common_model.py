@@ -84,6 +84,7 @@ class CommonModel:
         self._renewals = 0
         self._series: dict[tuple[int, str], tuple[int, int]] = {}  # last step, and length
         self._new_write_at = -math.inf
+        self._drops_unsent = False  # the script has replaced weights that it had read, as ReLoRA
         # What follows holds until the next step. The keys of the first are means, or None.
         self._common: dict[int, list[Tensor] | None] = {}
         self._used: dict[int, Weight] = {}
@@ -163,6 +164,7 @@ class CommonModel:
                 length = length + 1 if self._step - last <= _PAUSE else 1
                 self._series[kind] = self._step, length
                 replaces = kind[1] in COPIES_IN and weight.is_replaced and weight.is_read
+                self._drops_unsent |= replaces
                 if length < _HABIT or replaces:
                     self._new_write_at = self._step
                 if length >= _HABIT and replaces:
@@ -269,7 +271,7 @@ class CommonModel:
             if written.shown is not None or not written.needs_common(call):
                 read = [each for each in read if each is not written.tensor]
         if read:
-            mean = self._fetch(is_whole_read=call.name in _COPIES_OUT)
+            mean = self._fetch(is_whole_read=self._drops_unsent or call.name in _COPIES_OUT)
             with self._swapping():
                 self._show(read, mean, lambda: self._merges_in_eval or self._has_merged_adapters())
         if written is not None:

@@ -16,6 +16,7 @@ from consensus_opt._prefix.guarantees.bad_steps import BadSteps
 from consensus_opt._prefix.guarantees.buffers import BroadcastBuffers
 from consensus_opt._prefix.guarantees.common_model import CommonModel
 from consensus_opt._prefix.guarantees.statistics import Statistics
+from consensus_opt._prefix.guarantees.writes import Weight
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.cli._verify import common_model, prefix, scripts, unedited
 from consensus_opt.cli._verify.job import VerifyJob
@@ -42,15 +43,13 @@ def nothing(*_: Any) -> list[Any]:
 
 
 def restore_rounded(model: CommonModel, hide: Any = CommonModel.hide) -> None:
-    for each in model._swapped or ():
-        each.own.copy_(each.own.half())
+    for own in model._set_aside.values():
+        own.copy_(own.half())
     hide(model)
 
 
-def swap_in_zeros(
-    model: CommonModel, tensor: Any, common: Any, swap: Any = CommonModel._swap
-) -> None:
-    swap(model, tensor, torch.zeros_like(common))
+def swap_in_zeros(weight: Weight, common: Any, show: Any = Weight.show) -> None:
+    show(weight, torch.zeros_like(common))
 
 
 FAULTS = {
@@ -58,13 +57,13 @@ FAULTS = {
         Statistics, "common_values", nothing, LOOKS, "different models: norm.running_mean"
     ),
     "an export gets the worker's own model": Fault(
-        script, "_is_readable", nothing, LOOKS, "the saved layers.0.weight differs .* step 6"
+        script.ScriptHooks, "show", nothing, LOOKS, "the saved layers.0.weight differs .* step 6"
     ),
     "the worker's own weights return rounded": Fault(
         CommonModel, "hide", restore_rounded, LOOKS, "changed the training of layer 0"
     ),
     "the common model never moves": Fault(
-        CommonModel, "_swap", swap_in_zeros, LOOKS, "layer 0 is .* steps from the workers' mean"
+        Weight, "show", swap_in_zeros, LOOKS, "layer 0 is .* steps from the workers' mean"
     ),
     "no step is skipped": Fault(
         BadSteps, "take_report", lambda _: 0, TRAINS, "mean of layer 0 differs .* after step 5"
