@@ -20,9 +20,9 @@ from consensus_opt.optimizer import means
 from consensus_opt.optimizer.mean_model._estimate import write_estimates
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers, Recompute, check_buffers
 from consensus_opt.optimizer.mean_model.buffers import (
-    beside_tables,
     common_buffers,
     fit_spectral_norms,
+    warn_of_learning,
     without_mean,
     without_nan,
     without_statistics,
@@ -305,7 +305,8 @@ class MeanModel:
                 found = [each for each in found if id(each) not in others]
             unequal = self._differing(found, ranks)
             unequal = without_nan(context, unequal, ranks)
-            others |= beside_tables(context, unequal)
+            if self._keeper.state.clock and not others:
+                warn_of_learning(context, unequal)
             of_worker_0 = without_mean(unequal, ranks)
             of_worker_0 |= {id(each): each for each in unequal if id(each) in others}
             self._mean([b for b in unequal if id(b) not in of_worker_0], ranks)

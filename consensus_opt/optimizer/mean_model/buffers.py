@@ -13,6 +13,7 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 from consensus_opt._advice import advice
 from consensus_opt.rounds._agreement.handshake import common
 from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.monitoring import unaveraged
 from consensus_opt.rounds.parameters import is_statistic
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.tensors import has_mean, layout, local, without_autocast
@@ -54,22 +55,12 @@ def without_statistics(models: Sequence[nn.Module]) -> set[int]:
     }
 
 
-def beside_tables(context: Context, differing: Sequence[Tensor]) -> set[int]:
-    """Return the ``id`` of each buffer of the layers in which workers differ in a matrix.
-
-    Each worker gives the rows of a codebook or a queue a meaning of its own, so their mean is poor.
-    A layer with a buffer for each trained parameter holds a moving average, which has a good mean.
-    """
-    matrices = {id(each) for each in differing if each.ndim > 1 + len(context.transport.batch)}
-    found: set[int] = set()
-    for model in context.inventory.models[:1] if matrices else ():
-        trained = sum(each.requires_grad for each in model.parameters())
-        for module in model.modules():
-            buffers = module.named_buffers(recurse=False)
-            own = {id(each) for name, each in buffers if not is_statistic(module, name)}
-            if own & matrices and not 0 < trained <= len(own):
-                found |= own
-    return found
+def warn_of_learning(context: Context, differing: Sequence[Tensor]) -> None:
+    """Warn if workers differ in buffers that are no statistics, and may have no useful mean."""
+    known = set(map(id, differing))
+    found = unaveraged.other_buffers(context) if differing else {}
+    if names := [name for name, b in found.items() if id(b) in known]:
+        context.diagnostics.warn_once("learning buffers", unaveraged.learning_buffers(names))
 
 
 def without_nan(

@@ -68,7 +68,7 @@ class Header(NamedTuple):
         not_finite: What ``finite.count`` says of the parameters; 0 if all are finite.
         replica: Hash of what must be identical on the ranks of one worker.
         is_ahead: Whether the rank has sent the round's payload without waiting for the headers.
-        notes: Checksum of what the diagnostics have noted, such as a save by one worker alone.
+        notes: Checksum of what the diagnostics have noted, such as buffers that change in training.
         parts: The number of parts in the payload that was sent ahead.
         bits: The bits per parameter of that payload.
         is_resent: Whether this is a loaded streamed round, which is sent again before an update.

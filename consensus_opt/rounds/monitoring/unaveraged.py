@@ -8,10 +8,11 @@ from itertools import compress
 import torch
 from torch.optim import Optimizer
 
+from consensus_opt._advice import advice
 from consensus_opt.patching import instances
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.parameters import Named
-from consensus_opt.transports.tensors import has_mean, local
+from consensus_opt.rounds.parameters import Named, is_statistic
+from consensus_opt.transports.tensors import checksum, has_mean, local
 
 
 @torch.no_grad()
@@ -22,12 +23,27 @@ def norms(context: Context) -> Named:
     found = {name: p for name, p in untrained if p.requires_grad and id(p) in own and has_mean(p)}
     return {
         name: torch.linalg.vector_norm(local(t), dtype=torch.promote_types(t.dtype, torch.float32))
-        for name, t in found.items()
+        for name, t in (found | other_buffers(context)).items()
     }
 
 
+def other_buffers(context: Context) -> Named:
+    """Return the model's saved float buffers, without statistics, observers and counters."""
+    found = [
+        buffer
+        for model in context.inventory.models[:1]
+        for module in model.modules()
+        for name, buffer in module.named_buffers(recurse=False)
+        if name not in getattr(module, "_non_persistent_buffers_set", ())
+        and not is_statistic(module, name)
+    ]
+    batch = context.transport.batch
+    found = [b for b in found if has_mean(b) and b.shape[len(batch) :].numel() > 1]
+    return context.inventory.named(found) if found else {}
+
+
 def check(context: Context, before: Named) -> Named:
-    """Look for unaveraged parameters that have changed; return the ``norms`` for the next check.
+    """Look for unaveraged tensors that have changed; return the ``norms`` for the next check.
 
     Raises:
         RuntimeError: If an optimizer without a wrapper holds them, or the script trains them.
@@ -36,11 +52,16 @@ def check(context: Context, before: Named) -> Named:
     if not now:
         return now
     device = next(iter(now.values())).device
-    old = now | before
+    buffers = other_buffers(context)
+    old = now | {name: torch.zeros_like(now[name]) for name in buffers} | before  # a new mask
     changes = torch.stack([(now[name] - old[name].to(now[name])).to(device) for name in now])
     changed = list(compress(now, changes.abs().gt(0).tolist()))
+    if learning := [name for name in changed if name in buffers]:
+        # Masks that prune the same share have the same norm.
+        values = [f"{now[n].item():.5g} {checksum(local(buffers[n]) == 0)}" for n in learning]
+        context.diagnostics.note("learning buffers", learning_buffers(learning), values)
     examined = context.diagnostics.examined
-    parameters = set(changed) if context.transport.size > 1 else set()
+    parameters = set(changed) - buffers.keys() if context.transport.size > 1 else set()
     if again := sorted(parameters & examined):
         _check_updates_by_hand(context, again)
     if new := parameters - examined:
@@ -73,3 +94,20 @@ def _check_updates_by_hand(context: Context, names: Sequence[str]) -> None:
             f"would drift apart in them: {', '.join(trained[:5])}. Give them to the wrapped "
             "optimizer, if need be with lr=0; if you do not train them, write requires_grad_(False)"
         )
+
+
+def learning_buffers(names: Sequence[str]) -> str:
+    """Return the warning that workers update these buffers independently."""
+    how = advice(
+        "train it as a parameter. To evaluate with each worker's own buffers, write "
+        "optimizer.eval(buffers='local'). Before you make pruning masks, call "
+        "optimizer.synchronize() on all ranks (Horovod: synchronize_models()), and prune again "
+        "with importance_scores=layer.weight_orig",
+        "leave --method out",
+    )
+    return (
+        f"{len(names)} buffers of the model change in training: {', '.join(names[:5])}. DDP "
+        "keeps buffers identical on all ranks; here each worker learns its own, and their mean "
+        "may be a poor model, as with a codebook. Let the layer all-reduce its updates (often "
+        f"an option such as sync_codebook=True), or {how}"
+    )

@@ -265,6 +265,29 @@ def test_one_worker_of_several_ranks_is_told() -> None:
         assert all("all 2 ranks are one worker" in t and "replica_size=1" in t for t in texts)
 
 
+def learning_buffers(rank: int) -> dict[bool, list[str]]:
+    found = {}
+    for is_synchronized in False, True:
+        model = mlp()
+        model.register_buffer("codebook_v", torch.zeros(4))
+        optimizer = ConsensusOptimizer(
+            torch.optim.SGD(model.parameters(), 0.1), local_sgd(1), model=model
+        )
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            for step in range(3):
+                model.codebook_v += 1 if is_synchronized else 1 + rank
+                train(model, optimizer, [step], rank)
+        found[is_synchronized] = [str(each.message) for each in caught]
+    return found
+
+
+def test_buffers_that_learn_are_told_of_in_training_unless_all_workers_learn_the_same() -> None:
+    for texts in run_ranks(2, learning_buffers):
+        assert ["codebook_v" in text for text in texts[False]] == [True]
+        assert texts[True] == []
+
+
 def load_before_the_first_step(rank: int) -> list[str]:
     model = mlp()
     optimizer = ConsensusOptimizer(SGD(model.parameters(), lr=0.1), streaming(), timeout=30)

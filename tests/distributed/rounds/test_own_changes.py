@@ -132,11 +132,10 @@ def test_adapters_that_would_part_end_in_one_model(ranks: Any, kind: str, method
 
 
 @needs(("pruning", "streaming"))
-def test_pruning_masks_that_differ_cause_no_warning(ranks: Any) -> None:
-    """The mean model takes worker 0's."""
-    own, theirs = (runs["pruning", "streaming"] for runs in ranks)
-    assert own.frozen != theirs.frozen
-    assert own.warnings == theirs.warnings == []
+def test_workers_whose_pruning_masks_differ_are_told_once(ranks: Any) -> None:
+    (text,), (other,) = (runs["pruning", "streaming"].warnings for runs in ranks)
+    assert text == other
+    assert text.startswith("1 buffers of the model change in training: 0.0.weight_mask.")
 
 
 @pytest.mark.parametrize("kind", ["ReLoRA", "pruning"])
