@@ -16,6 +16,7 @@ from pathlib import Path
 from benchmarks import network
 from benchmarks.common.launchers import ROOT
 from tests.prefix import RUN
+from tests.prefix.test_launchers import PDSH
 from tests.support.preload import FRESH
 
 _SSH = """#!/bin/bash
@@ -26,15 +27,6 @@ while [[ $1 == -* ]]; do shift 2; done
 exec ip netns exec {stem}-$((${{host#host}} - 1)) unshare --uts bash -c "hostname $host
 mount --bind {folder}/names /etc/hosts && mount --bind {folder}/$host {folder}/home || exit
 cd {folder}/home; $*"
-"""
-_PDSH = """#!/bin/bash
-while [[ $1 != -w ]]; do shift; done
-hosts=$2 && shift 2 && number=0 && pids=()
-for host in ${hosts//,/ }; do
-    ssh "$host" "${@//%n/$number}" & pids+=($!)
-    number=$((number + 1))
-done
-for pid in "${pids[@]}"; do wait "$pid" || exit; done
 """
 _SECONDS = 300
 
@@ -60,7 +52,7 @@ class Machines:
         (folder / "log").touch()
         stem = namespaces[0].rpartition("-")[0]
         self.add_program("ssh", _SSH.format(stem=stem, folder=folder))
-        self.add_program("pdsh", _PDSH)
+        self.add_program("pdsh", PDSH)
         self.add_program("consensus-opt", f"#!{sys.executable}\n{RUN[2]}\n")
         paths = folder / "bin", Path(sys.executable).parent, os.environ["PATH"]
         self.variables = os.environ | FRESH | variables

@@ -322,10 +322,14 @@ class Supervisor:
             has_written_buffer=follows_ddp and self._buffers.take_new_write(),
             buffers=self._buffers.checksum() if follows_ddp else 0,
         )
-        message = self._channel.start_gather([*report, *NORMS.take_report()])
+        message = self._start_gather(report)
         self._reports.append((self._steps, message))
         self._reported_at = self._steps
         return message if report.has_written_buffer else None
+
+    def _start_gather(self, report: Report) -> Message:
+        """The gradient norms travel behind each report."""
+        return self._channel.start_gather([*report, *NORMS.take_report()])
 
     def _own_obstacle(self) -> str:
         if self._update.has_communicated:
@@ -382,7 +386,7 @@ class Supervisor:
     def exchange_norms(self) -> None:
         """Wait for the ranks' gradient norms, in a step that has no earlier ones; collective."""
         if not self._is_paused:
-            self._read(self._channel.start_gather([*Report(), *NORMS.take_report()]))
+            self._read(self._start_gather(Report()))
 
     def _follow_buffer_rule(self) -> None:
         rule = self._workers.route.broadcasts_buffers()
@@ -496,8 +500,7 @@ class Supervisor:
         if self._channel.goes_through_horovod:  # Horovod's join must not begin beside a message
             self._drain()
         elif not self._is_paused:
-            last = [*Report(is_present=0), *NORMS.take_report()]
-            self._reports.append((self._steps, self._channel.start_gather(last)))
+            self._reports.append((self._steps, self._start_gather(Report(is_present=0))))
 
     def after_join(self, steps: list[int]) -> None:
         """Go on together, given the ``steps_taken`` of all ranks; collective."""
