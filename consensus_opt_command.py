@@ -17,7 +17,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; return the exit status."""
     words = list(sys.argv[1:] if arguments is None else arguments)
     if words[:1] == ["run"]:
-        source = Path(__file__).parent / "consensus_opt" / "cli" / "_run.py"
+        source = Path(__file__).parent / "consensus_opt" / "prefix" / "command.py"
         run = run_path(str(source))["run"]
         with suppress(click.UsageError):  # cli.main() below parses the words again, and reports it
             return int(run.main(words[1:], "consensus-opt run", standalone_mode=False))

@@ -7,7 +7,7 @@ from setuptools import Extension, setup
 from setuptools.command.bdist_wheel import bdist_wheel
 from setuptools.command.build_ext import build_ext
 
-HEADER = Path("consensus_opt/transports/_cpu.h")
+HEADER = Path("consensus_opt/compression/cpu.h")
 SOURCES = {path.stem: path for path in sorted(Path("consensus_opt").rglob("*.c"))}
 FLAGS = [
     "-O3",
@@ -21,7 +21,7 @@ FLAGS = [
 
 
 class BuildLibraries(build_ext):
-    """Names each library after the hash of its source, which is how `_cpu.py` finds it."""
+    """Names each library after the hash of its source, which is how `cpu.py` finds it."""
 
     def get_ext_filename(self, fullname):
         parts = fullname.split(".")

@@ -7,6 +7,7 @@ workers stay identical, and send gradients in 2, 4 or 8 bits. Under ``controlled
 
 from consensus_opt import sharpness
 from consensus_opt.errors import EndOfDataError, NotFiniteError, PeerError, RankMismatchError
+from consensus_opt.gradient_sync.hook import QuantizedState, quantized_hook
 from consensus_opt.integrations import autopatch  # noqa: F401
 from consensus_opt.methods.averaging import AllReduce, FlatMean, Gossip, Leader, MovingCentre
 from consensus_opt.methods.consensus_distance import Sketch
@@ -37,7 +38,6 @@ from consensus_opt.methods.steering import Steering
 from consensus_opt.methods.timing import Every, PostLocal, QuadraticSync
 from consensus_opt.migrations import pickles
 from consensus_opt.optimizer import ConsensusOptimizer, Recompute
-from consensus_opt.quantized._hook import QuantizedState, quantized_hook
 from consensus_opt.rounds.monitoring.telemetry import JsonLines, RoundRecord, TensorBoard
 from consensus_opt.topology.graphs import Topology
 from consensus_opt.topology.mixing_matrix import MixingMatrix

@@ -8,7 +8,7 @@ source tools/lib.sh
 "$VENV/bin/python" setup.py -q build_ext --inplace --force
 if ! "$VENV/bin/python" -c '
 import pathlib, sys
-from consensus_opt.transports._cpu import is_built
+from consensus_opt.compression.cpu import is_built
 sys.exit(not all(map(is_built, pathlib.Path("consensus_opt").rglob("*.c"))))'; then
     say "the CPU kernels could not be built, so the codecs use plain operations, which take longer"
     exit 1

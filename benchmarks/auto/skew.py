@@ -20,7 +20,7 @@ from benchmarks.quality import data, runs
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import Stacked, Training, fit
 from consensus_opt import ConsensusOptimizer, RoundRecord, StackedTransport, auto
-from consensus_opt.rounds.monitoring._data_skew import STEPS
+from consensus_opt.rounds.monitoring.data_skew import STEPS
 
 SOURCES = "code and prose"
 SEED = 0

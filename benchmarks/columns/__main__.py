@@ -15,7 +15,7 @@ import torch
 from benchmarks.columns import units, updates
 from benchmarks.common import report, shapes, store
 from benchmarks.common.store import Run, select
-from consensus_opt.quantized._layout import Gradient, Layout, Place
+from consensus_opt.gradient_sync.layout import Gradient, Layout, Place
 
 
 class Cluster(NamedTuple):

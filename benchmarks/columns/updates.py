@@ -19,10 +19,10 @@ from torch.optim import SGD, AdamW
 
 from benchmarks.common import data, tasks
 from benchmarks.common.store import Run
-from consensus_opt.quantized import _columns
-from consensus_opt.quantized._codec import BLOCK, row_bytes
-from consensus_opt.quantized._layout import Gradient
-from consensus_opt.quantized._self_check import codec_for
+from consensus_opt.compression.gradients import columns as _columns
+from consensus_opt.compression.gradients.codec import BLOCK, row_bytes
+from consensus_opt.compression.gradients.self_check import codec_for
+from consensus_opt.gradient_sync.layout import Gradient
 
 WORKERS = 2
 CPU = torch.device("cpu")

@@ -5,11 +5,11 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 from unittest.mock import patch
 
-from consensus_opt.quantized import _layout
+from consensus_opt.gradient_sync import layout
 
 WITHOUT_COLUMNS = "4 bits without column scales"
 
 
 def without_column_scales() -> AbstractContextManager[object]:
     """Let the buckets that are first sent in this block have no column scales."""
-    return patch.object(_layout, "has_column_scales", return_value=False)
+    return patch.object(layout, "has_column_scales", return_value=False)

@@ -34,8 +34,8 @@ from benchmarks.gpu.paced import Paced, batch_for
 from benchmarks.step_cost.models import MODELS, Model
 from benchmarks.train.launch import Worker, launch
 from consensus_opt.backends.launcher import local_size
-from consensus_opt.quantized import _self_check as quantized
-from consensus_opt.transports.compressors.self_check import has_kernels
+from consensus_opt.compression.gradients import self_check as quantized
+from consensus_opt.compression.parameters.self_check import has_kernels
 
 LAUNCHERS = {
     "torchrun": ("torch", "torchrun", "torch"),

@@ -19,7 +19,7 @@ from benchmarks.ladder.real import OPEN, RealTraining
 from benchmarks.ladder.simulated import SimulatedTraining
 from benchmarks.ladder.tables import FAR
 from consensus_opt import RoundRecord, auto, quantized_gradients
-from consensus_opt._auto.ladder import EXACT, FP32_BYTES, QUANTIZED_BYTES, Rung
+from consensus_opt.autotune.ladder import EXACT, FP32_BYTES, QUANTIZED_BYTES, Rung
 
 _AUTO_STEPS = 96
 """These follow the start, and hold the first of the checks that `auto()` makes later."""

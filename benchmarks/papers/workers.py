@@ -12,11 +12,11 @@ from torch.optim import Optimizer
 from benchmarks.common.simulated import OneByOne
 from benchmarks.common.unscaled import without_column_scales
 from consensus_opt import Method, StackedTransport, local_sgd
+from consensus_opt.compression.gradients.codec import row_bytes
+from consensus_opt.compression.gradients.columns import Run
+from consensus_opt.gradient_sync.exchange import Exchange
+from consensus_opt.gradient_sync.layout import Gradient
 from consensus_opt.optimizer.mean_model.batch_norm import batch_norms
-from consensus_opt.quantized._codec import row_bytes
-from consensus_opt.quantized._columns import Run
-from consensus_opt.quantized._exchange import Exchange
-from consensus_opt.quantized._layout import Gradient
 
 State = dict[str, Any]
 MakeOptimizer = Callable[[list[nn.Parameter]], Optimizer]

@@ -15,12 +15,12 @@ import torch
 from torch import Tensor
 
 from benchmarks.quality.released_rule import released_rule
+from consensus_opt.compression.parameters import one_bit, operations
+from consensus_opt.compression.parameters.plain import Part
 from consensus_opt.methods import default_rule, motion, tuning
 from consensus_opt.methods.default_rule import DefaultRule
 from consensus_opt.methods.steering_state import Gains, Reading, SteeringState
 from consensus_opt.rounds.extensions import translation
-from consensus_opt.transports.compressors import one_bit, operations
-from consensus_opt.transports.compressors.plain import Part
 
 SEEDS = (0, 1, 2)
 """The defaults are chosen on these seeds, and judged on others."""

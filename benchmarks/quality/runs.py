@@ -21,8 +21,8 @@ from benchmarks.quality.ablations import ABLATIONS
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import Single, Stacked, Training, fit, score
 from consensus_opt import ConsensusOptimizer, Method, NotFiniteError, RoundRecord, StackedTransport
+from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.patching import patched
-from consensus_opt.quantized._exchange import Exchange
 
 DDP, LINE = "DDP", "controlled_streaming()"
 FOUR_BITS, EIGHT_BITS = "quantized_gradients()", "quantized_gradients(bits=8)"

@@ -15,8 +15,8 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from benchmarks.common import tasks
 from benchmarks.common.tasks import Batch
-from consensus_opt.quantized._exchange import Exchange
-from consensus_opt.quantized._layout import Gradient
+from consensus_opt.gradient_sync.exchange import Exchange
+from consensus_opt.gradient_sync.layout import Gradient
 
 
 def cosine(progress: float) -> float:

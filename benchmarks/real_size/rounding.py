@@ -9,11 +9,11 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from consensus_opt.quantized._codec import row_bytes
-from consensus_opt.quantized._columns import BLOCK, Run
-from consensus_opt.quantized._layout import Gradient
-from consensus_opt.quantized._reference import Reference
-from consensus_opt.quantized._self_check import codec_for
+from consensus_opt.compression.gradients.codec import row_bytes
+from consensus_opt.compression.gradients.columns import BLOCK, Run
+from consensus_opt.compression.gradients.self_check import codec_for
+from consensus_opt.gradient_sync.layout import Gradient
+from consensus_opt.gradient_sync.reference import Reference
 
 DOSE = 4
 

@@ -30,14 +30,14 @@ from benchmarks.common.shapes import resnet50, values
 from benchmarks.common.store import positive_int
 from benchmarks.rounds.runs import WARM_UP, Shapes, Summed
 from consensus_opt import ConsensusOptimizer, quantized_gradients
-from consensus_opt.quantized._codec import BLOCK, Codec, row_bytes
-from consensus_opt.quantized._layout import Gradient, Layout, Place
+from consensus_opt.compression.gradients.codec import BLOCK, Codec, row_bytes
+from consensus_opt.compression.parameters.blocks import Blocks
+from consensus_opt.compression.parameters.operations import MeanFactors, Operations
+from consensus_opt.compression.parameters.plain import Part
+from consensus_opt.compression.parameters.self_check import operations_for
+from consensus_opt.compression.parameters.signs import BLOCK_BYTES
+from consensus_opt.gradient_sync.layout import Gradient, Layout, Place
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compressors.blocks import Blocks
-from consensus_opt.transports.compressors.operations import MeanFactors, Operations
-from consensus_opt.transports.compressors.plain import Part
-from consensus_opt.transports.compressors.self_check import operations_for
-from consensus_opt.transports.compressors.signs import BLOCK_BYTES
 
 LAUNCHERS = "torchrun", "horovodrun-gloo", "mpirun"
 MEMORY = "one pass through memory"

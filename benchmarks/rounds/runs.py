@@ -16,8 +16,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import consensus_opt
 from benchmarks.common.measuring import Action, medians
+from consensus_opt.gradient_sync.layout import Gradient
 from consensus_opt.integrations.torch_distributed import TorchTransport
-from consensus_opt.quantized._layout import Gradient
 
 Shapes = Sequence[tuple[int, ...]]
 BACKGROUND = "controlled_streaming(), in the background"

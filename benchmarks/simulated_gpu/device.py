@@ -42,17 +42,16 @@ from benchmarks.simulated_gpu.streams import (
     Timeline,
     check_capture,
 )
-from consensus_opt._prefix.guarantees import channel
-from consensus_opt.quantized import _fused as quantized_fused
-from consensus_opt.quantized import _self_check as quantized_check
-from consensus_opt.quantized import _stages as stages
-from consensus_opt.quantized import _steps as steps
-from consensus_opt.rounds import _link_timer as link_timer
-from consensus_opt.rounds._agreement import check
+from consensus_opt.compression.gradients import fused as quantized_fused
+from consensus_opt.compression.gradients import self_check as quantized_check
+from consensus_opt.compression.parameters import fused, self_check
+from consensus_opt.compression.parameters.blocks import ADDRESSABLE
+from consensus_opt.compression.parameters.signs import BLOCK
+from consensus_opt.gradient_sync import stages, steps
+from consensus_opt.prefix.guarantees import channel
+from consensus_opt.rounds import link_timer
+from consensus_opt.rounds.agreement import check
 from consensus_opt.transports import pipeline
-from consensus_opt.transports.compressors import fused, self_check
-from consensus_opt.transports.compressors.blocks import ADDRESSABLE
-from consensus_opt.transports.compressors.signs import BLOCK
 
 MEMORY_BYTES = 80 << 30
 LAUNCH_SECONDS = 1e-5

@@ -20,13 +20,13 @@ from benchmarks.simulated_gpu.cluster import Cluster, model_and_optimizer, time_
 from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
 from benchmarks.simulated_gpu.streams import Stream
 from consensus_opt import ConsensusOptimizer, Method, RoundRecord
-from consensus_opt.backends._route import Route
-from consensus_opt.quantized._buckets import divide
-from consensus_opt.quantized._comparison import Comparison
-from consensus_opt.quantized._exchange import Exchange
-from consensus_opt.quantized._layout import Gradient
-from consensus_opt.quantized._steps import ReducingEngine
-from consensus_opt.rounds.monitoring._data_skew import DataSkew
+from consensus_opt.backends.route import Route
+from consensus_opt.gradient_sync.buckets import divide
+from consensus_opt.gradient_sync.comparison import Comparison
+from consensus_opt.gradient_sync.exchange import Exchange
+from consensus_opt.gradient_sync.layout import Gradient
+from consensus_opt.gradient_sync.steps import ReducingEngine
+from consensus_opt.rounds.monitoring.data_skew import DataSkew
 from consensus_opt.rounds.streaming import meter
 from consensus_opt.transports import Pending, Transport
 

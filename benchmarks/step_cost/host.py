@@ -26,11 +26,11 @@ from consensus_opt.backends import process_groups
 from consensus_opt.backends.gradients.buckets import PredictedBucket
 from consensus_opt.backends.replicas import ReplicaTransport
 from consensus_opt.backends.torch_distributed import TorchTransport
-from consensus_opt.quantized import _fused as quantized_fused
-from consensus_opt.quantized import _self_check as quantized_check
-from consensus_opt.quantized._stages import Stages
+from consensus_opt.compression.gradients import fused as quantized_fused
+from consensus_opt.compression.gradients import self_check as quantized_check
+from consensus_opt.compression.parameters import fused, self_check
+from consensus_opt.gradient_sync.stages import Stages
 from consensus_opt.transports import HierarchicalTransport, pipeline
-from consensus_opt.transports.compressors import fused, self_check
 
 VALUES = 80_000
 """A model shrinks to about so many."""

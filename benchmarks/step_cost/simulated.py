@@ -23,9 +23,9 @@ from benchmarks.step_cost.models import Model
 from consensus_opt import ConsensusOptimizer, Method
 from consensus_opt.backends.gradients.buckets import PredictedBucket, fill
 from consensus_opt.cli import cluster
-from consensus_opt.quantized._exchange import Exchange
-from consensus_opt.quantized._layout import BUCKET_VALUES, Gradient, bucket_values
-from consensus_opt.quantized._stages import Stages
+from consensus_opt.gradient_sync.exchange import Exchange
+from consensus_opt.gradient_sync.layout import BUCKET_VALUES, Gradient, bucket_values
+from consensus_opt.gradient_sync.stages import Stages
 from consensus_opt.transports import HierarchicalTransport
 
 LAUNCHING = 0.5

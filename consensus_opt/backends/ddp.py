@@ -13,12 +13,12 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 
-from consensus_opt._log import warn
 from consensus_opt.backends import process_groups
-from consensus_opt.backends._ddp_hook import find_hook, has_scripts_hook, hook_of, ranks_of_worker
+from consensus_opt.backends.ddp_hook import find_hook, has_scripts_hook, hook_of, ranks_of_worker
 from consensus_opt.backends.launcher import local_rank
 from consensus_opt.backends.replica_size import ReplicaSize, divide, ranks_per_worker
 from consensus_opt.backends.torch_distributed import TorchTransport
+from consensus_opt.log import warn
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 
 Model = TypeVar("Model", bound=nn.Module)

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Protocol
 
-from consensus_opt._advice import DIVERGING_RANKS, advice
+from consensus_opt.advice import DIVERGING_RANKS, advice
 from consensus_opt.backends import lifelines, threads
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.errors import RankMismatchError

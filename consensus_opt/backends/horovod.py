@@ -23,10 +23,10 @@ import torch
 from torch import Tensor
 from torch.utils.dlpack import to_dlpack  # type: ignore[attr-defined]
 
-from consensus_opt.backends._horovod_guards import BACKEND
 from consensus_opt.backends.base import BackendTransport, HostStaging
 from consensus_opt.backends.failure_detection import LivenessCheck, failure
 from consensus_opt.backends.gradients.coordinator import unguarded
+from consensus_opt.backends.horovod_guards import BACKEND
 from consensus_opt.backends.stores import meet
 from consensus_opt.errors import PeerError
 from consensus_opt.patching import require

@@ -14,8 +14,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from consensus_opt._advice import advice
-from consensus_opt._log import warn
+from consensus_opt.advice import advice
 from consensus_opt.backends import horovod_join, lifelines, process_groups
 from consensus_opt.backends.gloo import GlooTransport
 from consensus_opt.backends.horovod import (
@@ -30,6 +29,7 @@ from consensus_opt.backends.horovod import (
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.replicas import group_into_workers
 from consensus_opt.backends.stores import CONNECT_SECONDS, Meeting, all_problems, meet
+from consensus_opt.log import warn
 from consensus_opt.transports import Transport
 
 TRANSPORTS = (None, "gloo", "horovod")

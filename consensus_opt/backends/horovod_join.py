@@ -13,7 +13,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from consensus_opt.backends.gradients import _tickets
+from consensus_opt.backends.gradients import tickets
 from consensus_opt.backends.gradients.coordinator import Call, add_zeros, in_scripts_call
 from consensus_opt.backends.horovod import (
     ATTACHED,
@@ -55,7 +55,7 @@ def join(device: int = -1) -> int:
         answered.add(port)
         last, port = meet_in_join(device=device, meanwhile=answer_calls)
     _adopt_largest_clocks(optimizers, answered)
-    _tickets.restart()
+    tickets.restart()
     return last
 
 

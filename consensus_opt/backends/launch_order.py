@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 from torch.torch_version import TorchVersion
 
-from consensus_opt._log import warn
+from consensus_opt.log import warn
 from consensus_opt.transports import Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import torch
 import torch.distributed as dist
 
-from consensus_opt._log import warn
+from consensus_opt.log import warn
 
 
 @dataclass(frozen=True)

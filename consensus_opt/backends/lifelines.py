@@ -22,10 +22,10 @@ from weakref import WeakKeyDictionary, WeakSet
 import psutil
 import torch.distributed as dist
 
-from consensus_opt._log import warn, write
 from consensus_opt.backends import launcher, process_groups, stores, threads
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.stores import CONNECT_SECONDS, LOOPBACK, machine, own_address, own_host
+from consensus_opt.log import warn, write
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
 PATIENCE = "CONSENSUS_OPT_PATIENCE"

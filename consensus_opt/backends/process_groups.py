@@ -20,9 +20,9 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from consensus_opt._log import warn
 from consensus_opt.backends.launcher import local_rank, local_size
 from consensus_opt.errors import TIMEOUT, PeerError
+from consensus_opt.log import warn
 from consensus_opt.patching import patched, require
 
 _TORCH: Any = distributed_c10d

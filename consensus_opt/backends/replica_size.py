@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Literal, TypeAlias
 
-from consensus_opt._advice import advice
+from consensus_opt.advice import advice
 from consensus_opt.backends.launcher import local_size
 from consensus_opt.errors import integer
 from consensus_opt.transports import Transport

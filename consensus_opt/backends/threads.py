@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import torch
 
-from consensus_opt._log import LOG
+from consensus_opt.log import LOG
 
 Owner = TypeVar("Owner")
 Result = TypeVar("Result")

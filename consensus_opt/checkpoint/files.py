@@ -14,9 +14,9 @@ from typing import IO, Any
 import numpy as np
 import torch
 
-from consensus_opt._log import warn
 from consensus_opt.checkpoint import copies, drafts
-from consensus_opt.checkpoint._marks import new_mark
+from consensus_opt.checkpoint.marks import new_mark
+from consensus_opt.log import warn
 
 _PLAIN = (type(None), bool, int, float, str, np.float32, np.float64, np.int64, torch.Tensor)
 _UNZIPPED_START = b"\x80\x02\x8a\x0a"

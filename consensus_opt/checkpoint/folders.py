@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from consensus_opt.checkpoint import copies, drafts
-from consensus_opt.checkpoint._marks import new_mark, of_all_ranks
+from consensus_opt.checkpoint.marks import new_mark, of_all_ranks
 from consensus_opt.errors import PeerError
 from consensus_opt.migrations import interrupted_saves
 from consensus_opt.transports.raise_on_all_ranks import raise_on_all_ranks

@@ -8,11 +8,11 @@ import shlex
 from textwrap import fill, indent
 from typing import NamedTuple
 
-from consensus_opt._auto import ladder, optimizers, wording
-from consensus_opt._auto.ladder import BACKWARD, FP32_BYTES, SIGN_BYTES, Job, Rung
+from consensus_opt.autotune import ladder, optimizers, wording
+from consensus_opt.autotune.ladder import BACKWARD, FP32_BYTES, SIGN_BYTES, Job, Rung
 from consensus_opt.cli.cluster import Cluster
 from consensus_opt.cli.units import scaled
-from consensus_opt.methods._auto import MAX_GAP
+from consensus_opt.methods.auto import MAX_GAP
 
 _FP16 = {
     "torch": "from torch.distributed.algorithms.ddp_comm_hooks import default_hooks\n"

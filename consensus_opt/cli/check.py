@@ -17,8 +17,8 @@ from consensus_opt.backends.launcher import disagreement, place
 from consensus_opt.backends.stores import machine
 from consensus_opt.cli import tcp
 from consensus_opt.cli.link import PAUSE, Link, measure
-from consensus_opt.cli.meeting import Rendezvous
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
+from consensus_opt.verify.meeting import Rendezvous
 
 THROUGH_HOROVOD = "Horovod"
 """The backend if Horovod's own transport would carry the rounds."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from consensus_opt._auto.ladder import Link
+from consensus_opt.autotune.ladder import Link
 
 BASELINES = {
     "torch": "DDP",

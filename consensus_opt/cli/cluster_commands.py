@@ -8,9 +8,10 @@ from typing import NamedTuple
 
 import click
 
-from consensus_opt.cli import advice, check, meeting, units
+from consensus_opt.cli import advice, check, units
 from consensus_opt.cli.cluster import BASELINES, Cluster
 from consensus_opt.cli.link import PAUSE, Link
+from consensus_opt.verify import meeting
 
 _ENGINES = click.Choice(list(BASELINES))
 _MAX_NODES = 16_384

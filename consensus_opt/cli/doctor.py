@@ -16,9 +16,9 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import NamedTuple
 
-from consensus_opt.quantized import _cpu_codec
-from consensus_opt.transports._cpu import is_built
-from consensus_opt.transports.compressors import _cpu_signs
+from consensus_opt.compression.cpu import is_built
+from consensus_opt.compression.gradients import cpu_codec
+from consensus_opt.compression.parameters import cpu_signs
 
 BACKENDS = {
     "torch": (
@@ -47,8 +47,8 @@ BACKENDS = {
 }
 """By package: code that imports it, an expression for its build options, and its installation."""
 _CHECK_KERNELS = """import torch, warnings
-from consensus_opt.quantized import _self_check as gradients
-from consensus_opt.transports.compressors import self_check as one_bit
+from consensus_opt.gradient_sync import _self_check as gradients
+from consensus_opt.compression.parameters import self_check as one_bit
 warnings.simplefilter("error", UserWarning)
 found = all(each.has_kernels(torch.device("cpu")) for each in (gradients, one_bit))"""
 _BUILD_KERNELS = (
@@ -94,7 +94,7 @@ def cpu_kernels(timeout: float = 60.0) -> Status:
     """Tell whether the codecs use their kernels on this CPU; they may also be turned "off"."""
     name = "cpu-kernels"
     plain = "the codecs use plain operations"
-    if not (is_built(_cpu_codec.SOURCE) and is_built(_cpu_signs.SOURCE)):
+    if not (is_built(cpu_codec.SOURCE) and is_built(cpu_signs.SOURCE)):
         return Status(name, "missing", f"{plain}; {_BUILD_KERNELS}")
     works, details = run(_CHECK_KERNELS, timeout)
     if not works:

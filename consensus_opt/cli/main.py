@@ -12,11 +12,11 @@ import click
 
 from consensus_opt import __version__
 from consensus_opt.cli import doctor, units
-from consensus_opt.cli._run import run
-from consensus_opt.cli._verify.command import verify
 from consensus_opt.cli.cluster_commands import show_check, show_plan
 from consensus_opt.cli.report.command import show_report
+from consensus_opt.cli.verify import verify
 from consensus_opt.errors import positive
+from consensus_opt.prefix.command import run
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -18,8 +18,8 @@ from torch import Tensor, nn
 from torch.optim import lr_scheduler
 
 from consensus_opt.elastic.job import Job
-from consensus_opt.rounds._agreement.alignment import layouts
-from consensus_opt.rounds._agreement.handshake import describe
+from consensus_opt.rounds.agreement.alignment import layouts
+from consensus_opt.rounds.agreement.handshake import describe
 from consensus_opt.rounds.context import Context
 
 _INITIAL = "initial_settings"

@@ -32,7 +32,7 @@ from consensus_opt.elastic.store import Address
 from consensus_opt.elastic.transport import MemberTransport
 from consensus_opt.elastic.waiter import Interrupted
 from consensus_opt.errors import NotFiniteError, PeerError, RankMismatchError
-from consensus_opt.rounds._agreement.handshake import fingerprint
+from consensus_opt.rounds.agreement.handshake import fingerprint
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 from consensus_opt.transports.transport import SoloTransport, Transport

@@ -12,13 +12,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from consensus_opt._log import get_logger
 from consensus_opt.elastic import roster as rules
 from consensus_opt.elastic.roster import Record, Roster, View, Wish
 from consensus_opt.elastic.schema import Malformed
 from consensus_opt.elastic.secret import SecretError
 from consensus_opt.elastic.store import Address, Client, Settings
 from consensus_opt.elastic.waiter import Interrupted, Waiter
+from consensus_opt.log import get_logger
 
 LOG = get_logger("consensus_opt.elastic")
 _BEATS = 10

@@ -22,7 +22,7 @@ from consensus_opt.elastic import handover, schema
 from consensus_opt.elastic.chain import Chain, fill
 from consensus_opt.elastic.waiter import Interrupted
 from consensus_opt.errors import PeerError
-from consensus_opt.rounds._agreement.handshake import fingerprint
+from consensus_opt.rounds.agreement.handshake import fingerprint
 from consensus_opt.rounds.parameters import Named
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 from consensus_opt.transports.tensors import can_be_averaged

@@ -19,7 +19,7 @@ from consensus_opt.elastic.store import Address
 from consensus_opt.elastic.waiter import Interrupted
 from consensus_opt.errors import NotFiniteError, PeerError, RankMismatchError
 from consensus_opt.patching import patched
-from consensus_opt.rounds._agreement.handshake import Call
+from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.extensions import control_variates
 from consensus_opt.rounds.fixed_workers import FixedWorkers, Result, Undo
 from consensus_opt.rounds.rounds import Rounds

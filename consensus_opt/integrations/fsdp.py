@@ -36,13 +36,13 @@ from torch.distributed.tensor import DTensor, Shard
 from consensus_opt.backends.detect import refuse_to_train_alone
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.checkpoint import files, folders, model_state
-from consensus_opt.integrations import _replica_folders
+from consensus_opt.gradient_sync.steps import ReducingEngine
+from consensus_opt.integrations import replica_folders
 from consensus_opt.integrations.fsdp_gradients import FSDPRoute
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.patching import patched
-from consensus_opt.quantized._steps import ReducingEngine
-from consensus_opt.rounds._agreement.handshake import Call
+from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.transports import SoloTransport, Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
@@ -154,15 +154,15 @@ def save(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) ->
     blob = io.BytesIO()
     torch.save(optimizer.state_dict()[KEY], blob)
     state = {"model": states, "optimizer": optimizer_state, f"{KEY}_{shards.rank}": blob.getvalue()}
-    with _replica_folders.saving(Path(folder), optimizer, others) as writer:
-        sees_first = _replica_folders.folder(Path(writer.path).parent, 0).exists()
+    with replica_folders.saving(Path(folder), optimizer, others) as writer:
+        sees_first = replica_folders.folder(Path(writer.path).parent, 0).exists()
         if optimizer.transport.rank > 0 and gather_numbers(shards, [sees_first]).all():
             state["model"] = {name: value for name, value in states.items() if name not in frozen}
         try:
             save_state(state, storage_writer=writer, process_group=shards.group)
         except CheckpointException as error:  # it derives from BaseException only
             raise RuntimeError(str(error)) from error
-    return _replica_folders.folder(folder, optimizer.transport.rank)
+    return replica_folders.folder(folder, optimizer.transport.rank)
 
 
 @_in_subgroups()
@@ -179,12 +179,12 @@ def load(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) ->
     """
     optimizer.mean_model.check_absent("fsdp.load()")
     shards, others = optimizer.workers.shards, _begin(Call.LOAD, optimizer)
-    replica = optimizer.transport.rank % _replica_folders.count(Path(folder))
+    replica = optimizer.transport.rank % replica_folders.count(Path(folder))
     with folders.ranks_of(shards, others).together(f"read {folder}"):
-        path, first = _replica_folders.to_load(Path(folder), replica)
-        metadata = _replica_folders.read_metadata(path)
-        _replica_folders.check_values(path, shards)
-    _replica_folders.compare_disks(first, others)
+        path, first = replica_folders.to_load(Path(folder), replica)
+        metadata = replica_folders.read_metadata(path)
+        replica_folders.check_values(path, shards)
+    replica_folders.compare_disks(first, others)
     _load_model(model, path, first, shards.group)
     saved_shards = sum(key.startswith(f"{KEY}_") for key in metadata.state_dict_metadata)
     own = f"{KEY}_{shards.rank % saved_shards}"
@@ -204,7 +204,7 @@ def load(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) ->
 
 def _load_model(model: nn.Module, path: Path, first: Path, group: Any) -> None:
     """Load a replica's model, with the shared frozen tensors from the first replica's folder."""
-    own, shared = (_replica_folders.read_metadata(p).state_dict_metadata for p in (path, first))
+    own, shared = (replica_folders.read_metadata(p).state_dict_metadata for p in (path, first))
     shapes = {
         key.removeprefix("model."): torch.zeros((), dtype=entry.properties.dtype).expand(entry.size)
         for key, entry in (shared | own).items()

@@ -17,10 +17,10 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
-from consensus_opt.backends._claims import Claims
-from consensus_opt.backends._route import Route
-from consensus_opt.quantized._buckets import HookedAverager
-from consensus_opt.quantized._exchange import Exchange
+from consensus_opt.backends.claims import Claims
+from consensus_opt.backends.route import Route
+from consensus_opt.gradient_sync.buckets import HookedAverager
+from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports import Transport
 from consensus_opt.transports.tensors import distinct

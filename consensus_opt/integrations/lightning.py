@@ -14,7 +14,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from consensus_opt._log import warn
 from consensus_opt.checkpoint.files import allowing_numpy, intact, write
 from consensus_opt.integrations import worker_checkpoints
 from consensus_opt.integrations.from_json import MethodLike, as_method
@@ -26,9 +25,10 @@ from consensus_opt.integrations.replicas import (
     no_sync,
 )
 from consensus_opt.integrations.worker_checkpoints import needing_mean
+from consensus_opt.log import warn
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.patching import importing, require
-from consensus_opt.rounds._agreement.handshake import Call
+from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.monitoring.curves import curves_of
 from consensus_opt.transports.raise_on_all_ranks import raise_on_all_ranks
 

@@ -4,7 +4,7 @@ These frameworks construct DistributedDataParallel themselves. With ``replica_si
 process group of one worker for it. So no DDP traffic leaves the worker, not even with
 ``find_unused_parameters``, which is the default of Hugging Face's Trainer. With
 ``quantized_gradients()`` their DDP spans the job, and the optimizer gives it a communication hook.
-A job that changes its method keeps its DDP, or its lack of one: ``_routes/ddp.py`` routes both.
+A job that changes its method keeps its DDP, or its lack of one, because one route serves both.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from consensus_opt._log import warn
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.replica_size import ranks_per_worker
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.errors import seconds
 from consensus_opt.integrations.worker_checkpoints import begin_save, needing_mean
+from consensus_opt.log import warn
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.rounds.engine import Engine

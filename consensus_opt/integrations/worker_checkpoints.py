@@ -8,8 +8,8 @@ With ``quantized_gradients()`` the framework's checkpoint holds the weights and 
 every worker. Each rank's file then adds only its residuals and buffers. It is written without
 communication, and may be missing: a script may save on rank 0 alone.
 
-A file of another save counts as missing (``_worker_marks.py``). Sharded replicas are saved in one
-folder each (``_replica_folders.py``).
+A file of another save counts as missing (``worker_marks.py``). Sharded replicas are saved in one
+folder each (``replica_folders.py``).
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from typing import Any, NamedTuple, Protocol
 
 from torch import Tensor, nn
 
-from consensus_opt import _log
+from consensus_opt import log
 from consensus_opt.checkpoint import model_state, read, worker_name, write
 from consensus_opt.checkpoint.files import intact
-from consensus_opt.integrations import _worker_marks
+from consensus_opt.integrations import worker_marks
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
-from consensus_opt.rounds._agreement.handshake import Call
+from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.transports import SoloTransport, Transport
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 from consensus_opt.transports.raise_on_all_ranks import raise_on_all_ranks
@@ -115,10 +115,10 @@ def save_all(folder: str | Path, transport: Transport, parts: dict[str, Stateful
     # Identical workers do not tell each other of errors, because rank 0 may be saving alone.
     if optimizers and not needing_mean(optimizers):
         writers: Transport = SoloTransport()
-        state = _worker_marks.with_weights(state, parts.values())
+        state = worker_marks.with_weights(state, parts.values())
     else:
         writers = transport
-        state = _worker_marks.with_mark(state, Path(folder), transport)
+        state = worker_marks.with_mark(state, Path(folder), transport)
     with raise_on_all_ranks(writers, f"write {folder}"):
         _write(folder, own, state)
         for file in Path(folder).glob("worker-*-of-*.pt"):
@@ -166,9 +166,9 @@ def load(
         load_mean()
         if any(state[key][KEY]["clock"] != each.clock for key, each in optimizers.items()):
             return False  # rank 0 alone has saved over an earlier checkpoint
-        if _worker_marks.is_of_other_weights(state, parts.values()):
+        if worker_marks.is_of_other_weights(state, parts.values()):
             return False
-    elif _worker_marks.is_of_other_save(state, Path(folder, worker_name(0, own.total))):
+    elif worker_marks.is_of_other_save(state, Path(folder, worker_name(0, own.total))):
         warn(f"{file} saved with this checkpoint, only one of another save")
         load_mean()
         return False
@@ -230,7 +230,7 @@ def load_own_state(
         load_mean()
         state.update(saved)
         if changed := model_state.fill(state, model.state_dict()):
-            _log.warn(
+            log.warn(
                 f"{len(changed)} frozen tensors, such as {changed[0]!r}, differ from those of the "
                 "run that saved, and the checkpoint does not restore them; to continue that run, "
                 "build the model from the same base, in the same dtype",
@@ -242,7 +242,7 @@ def load_own_state(
 
 def warn(place: object) -> None:
     """Warn that a worker's file is missing, so that it starts from the mean model."""
-    _log.warn(
+    log.warn(
         f"there is no {place}: this worker starts from the mean model and the optimizer state of "
         "worker 0; resume with as many workers as saved the checkpoint to continue exactly",
         stacklevel=3,

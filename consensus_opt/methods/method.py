@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, fields
 
+from consensus_opt.compression.parameters import KINDS, LOW_RANK, model_compressor
 from consensus_opt.errors import integer_field, switch_fields
-from consensus_opt.methods._auto import Auto
+from consensus_opt.methods.auto import Auto
 from consensus_opt.methods.averaging import (
     AllReduce,
     Average,
@@ -23,7 +24,6 @@ from consensus_opt.methods.schedules import Constant, LrPower
 from consensus_opt.methods.steering import Steering
 from consensus_opt.methods.timing import Every, PostLocal, QuadraticSync, Timing
 from consensus_opt.topology.graphs import Topology
-from consensus_opt.transports.compressors import KINDS, LOW_RANK, model_compressor
 
 _COMPONENTS = {"timing": "next_round", "average": "matrices", "force": "pull", "control": "decide"}
 EXACT_BITS = 32

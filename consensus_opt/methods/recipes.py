@@ -10,9 +10,10 @@ import networkx as nx
 import torch
 from typing_extensions import Unpack
 
+from consensus_opt.compression.parameters import LOW_RANK, ONE_BIT
 from consensus_opt.errors import integer, not_negative
-from consensus_opt.methods import _streamed, tuning
-from consensus_opt.methods._auto import MAX_GAP, Auto
+from consensus_opt.methods import streamed, tuning
+from consensus_opt.methods.auto import MAX_GAP, Auto
 from consensus_opt.methods.averaging import (
     AllReduce,
     Average,
@@ -32,7 +33,6 @@ from consensus_opt.methods.steering import Steering
 from consensus_opt.methods.timing import Every, PostLocal, QuadraticSync
 from consensus_opt.topology.graphs import Topology, Undirected
 from consensus_opt.topology.lookup import topology as _resolve
-from consensus_opt.transports.compressors import LOW_RANK, ONE_BIT
 
 AnyTopology: TypeAlias = str | nx.Graph | Topology
 """A topology, its name, or a networkx graph over the ranks."""
@@ -124,7 +124,7 @@ def controlled_streaming(
         parts = replace(parts, delay=1)
     method = replace(method, control=control, parts=parts, exact_mean=exact_mean, compress=compress)
     round_trip = integer(round_trip, "round_trip", "controlled_streaming(round_trip=4)")
-    return method if round_trip == 1 else _streamed.with_long_rounds(method, round_trip)
+    return method if round_trip == 1 else streamed.with_long_rounds(method, round_trip)
 
 
 def quantized_gradients(bits: int = 4, *, check_identical: bool = True) -> Method:
@@ -163,7 +163,7 @@ def streaming(
         delay: With "1bit", the number of steps that a round may stay in flight; at most ``period``.
     """
     average = AllReduce() if topology is None else Gossip(_resolve(topology))
-    pull = _streamed.pull_of(average, compress) if pull is tuning.PULL else pull  # unless given
+    pull = streamed.pull_of(average, compress) if pull is tuning.PULL else pull  # unless given
     parts = Parts(integer(period, "period", "streaming(period=4)"), pull, delay)
     return Method(
         average=average, overlap=True, compress=compress, parts=parts, translate=translate
@@ -321,11 +321,11 @@ def dppf(
     force = _dppf_force(radius, pull, alpha, lam)
     if not stream:
         return Method(Every(period), average, force, Fixed(exchanges), **options)
-    streamed: Options = {"overlap": True, "compress": "1bit", **options}
+    chosen: Options = {"overlap": True, "compress": "1bit", **options}
     # Signs carry 2 / pi of a difference, so a pull of 1.5 restores the paper's strengths.
-    pull = _streamed.pull_of(average, "1bit") if streamed["compress"] == "1bit" else 1.0
+    pull = streamed.pull_of(average, "1bit") if chosen["compress"] == "1bit" else 1.0
     parts = Parts(integer(period, "period", "dppf(period=4)"), pull)
-    return Method(Every(1), average, force, Fixed(exchanges), parts=parts, **streamed)
+    return Method(Every(1), average, force, Fixed(exchanges), parts=parts, **chosen)
 
 
 def _dppf_force(

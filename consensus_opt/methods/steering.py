@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from consensus_opt.errors import integer_field, positive, switch_fields
-from consensus_opt.methods._link import Link
 from consensus_opt.methods.control import Control
 from consensus_opt.methods.default_rule import DefaultRule
+from consensus_opt.methods.link import Link
 from consensus_opt.methods.steering_rules import FixedShare, Rule, StepTarget
 from consensus_opt.methods.steering_state import Reading, SteeringState
 from consensus_opt.topology.mixing_matrix import check_limit

@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from typing import Literal
 
-from consensus_opt.methods._link import Link
+from consensus_opt.methods.link import Link
 from consensus_opt.methods.motion import rounded
 from consensus_opt.methods.steering_state import Gains, Reading, SteeringState
 

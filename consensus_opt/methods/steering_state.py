@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from consensus_opt.methods._link import Link, LinkSample
+from consensus_opt.methods.link import Link, LinkSample
 from consensus_opt.methods.motion import Motion
 from consensus_opt.topology.mixing_matrix import Matrix
 

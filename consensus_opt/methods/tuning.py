@@ -3,7 +3,7 @@
 Each *tuned* one has an ablation in ``benchmarks/quality/ablations.py``, whose runs are in
 ``benchmarks/results``. The others were *set* for the reason given. The constants of the other
 rules stand in ``steering_rules.py``, those of write detection in ``rounds/streaming/writes.py``,
-and those of the quantizer in ``transports/compressors/``.
+and those of the quantizer in ``compression/parameters/``.
 """
 
 # ---------------------------------------------------------------- the default target

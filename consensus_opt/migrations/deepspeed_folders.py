@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from consensus_opt._log import warn
+from consensus_opt.log import warn
 
 
 def latest_file(root: Path, worker: int) -> Path:

@@ -13,11 +13,11 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-_DDP_HOOK = "backends._ddp_hook:run"
-_BUCKET_HOOK = "quantized._ddp:BucketHook"
+_DDP_HOOK = "backends.ddp_hook:run"
+_BUCKET_HOOK = "gradient_sync.ddp:BucketHook"
 MOVED = {
     # Up to 0.2.0.
-    "integrations.horovod_engine": {"HorovodEngine": "integrations.horovod._engine:HorovodEngine"},
+    "integrations.horovod_engine": {"HorovodEngine": "integrations.horovod.engine:HorovodEngine"},
     "methods.recipes": {"Method": "methods.method:Method"},
     "optimizer.batch_norm": {"Recompute": "optimizer.mean_model.batch_norm:Recompute"},
     "optimizer.sharpness": {"Sharpness": "sharpness:Sharpness"},
@@ -29,6 +29,13 @@ MOVED = {
     "backends.ddp": {"_average_in_worker": _DDP_HOOK},
     "backends.quantized": {"_average": _DDP_HOOK, "_Hook": _BUCKET_HOOK},
     "quantized._ddp": {"_average": _DDP_HOOK, "_Hook": _BUCKET_HOOK},
+    # Up to 0.7.0.
+    "integrations.horovod._engine": {"HorovodEngine": "integrations.horovod.engine:HorovodEngine"},
+    "methods._auto": {name: f"methods.auto:{name}" for name in ("Auto", "Decision")},
+    "quantized": {},
+    "quantized._hook": {
+        name: f"gradient_sync.hook:{name}" for name in ("QuantizedState", "quantized_hook")
+    },
 }
 """For each old module below ``consensus_opt``, where its names are today."""
 _OLD_MODULES = {f"consensus_opt.{module}": names for module, names in MOVED.items()}
@@ -57,7 +64,7 @@ class _OldModules:
 
     def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
         loader: Any = self
-        return ModuleSpec(name, loader) if name in _OLD_MODULES else None
+        return ModuleSpec(name, loader, is_package=True) if name in _OLD_MODULES else None
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Let Python make an empty module."""

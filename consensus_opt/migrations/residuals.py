@@ -15,11 +15,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from consensus_opt._log import warn
-from consensus_opt.quantized._columns import BLOCK, Run
-from consensus_opt.quantized._layout import Layout
-from consensus_opt.quantized._partition import Partition
-from consensus_opt.quantized._residuals import ErrorFeedback
+from consensus_opt.compression.gradients.columns import BLOCK, Run
+from consensus_opt.gradient_sync.layout import Layout
+from consensus_opt.gradient_sync.partition import Partition
+from consensus_opt.gradient_sync.residuals import ErrorFeedback
+from consensus_opt.log import warn
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.transport import Done, Pending, Then, Transport
 

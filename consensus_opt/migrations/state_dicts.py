@@ -9,9 +9,10 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
-from consensus_opt.methods import Method
+if TYPE_CHECKING:
+    from consensus_opt.methods import Method
 
 Saved: TypeAlias = dict[str, Any]
 

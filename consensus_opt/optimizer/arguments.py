@@ -9,12 +9,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from consensus_opt._advice import advice
-from consensus_opt._log import warn
+from consensus_opt.advice import advice
+from consensus_opt.compression.parameters import compressor
+from consensus_opt.log import warn
 from consensus_opt.methods.method import Method
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions.quasi_global_momentum import check_momentum
-from consensus_opt.transports.compressors import compressor
 from consensus_opt.transports.transport import Transport
 
 

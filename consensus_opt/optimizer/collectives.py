@@ -16,7 +16,7 @@ from consensus_opt.optimizer.connection import Connection
 from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers
 from consensus_opt.optimizer.steps import steps
-from consensus_opt.rounds._agreement.handshake import Call
+from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.plan import is_due
 from consensus_opt.rounds.streaming.parts import is_awaited
 

@@ -7,10 +7,10 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
-from consensus_opt._advice import UNDER_PREFIX
-from consensus_opt._routes import find_route
+from consensus_opt.advice import UNDER_PREFIX
 from consensus_opt.backends.detect import find_transport, timeout_of_job
 from consensus_opt.backends.replica_size import ReplicaSize
+from consensus_opt.gradient_sync.routes import find_route
 from consensus_opt.optimizer.wrapper import Wrapper
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.transports.transport import Transport

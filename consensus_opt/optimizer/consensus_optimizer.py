@@ -13,24 +13,24 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from consensus_opt._auto.tuner import prepare_start
-from consensus_opt._log import warn
+from consensus_opt.autotune.tuner import prepare_start
 from consensus_opt.backends.launch_order import warn_of_unordered_nccl
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.elastic import find_rounds
 from consensus_opt.errors import integer, seconds
+from consensus_opt.log import warn
 from consensus_opt.methods import Method
 from consensus_opt.methods.description.calls import as_call
 from consensus_opt.migrations import pickles
 from consensus_opt.optimizer import state_dicts
-from consensus_opt.optimizer._change import MethodChanges, keeper_for
 from consensus_opt.optimizer.arguments import check_kinds, warn_of_lost_state
+from consensus_opt.optimizer.change import MethodChanges, keeper_for
 from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.optimizer.mean_model.snapshot import Overwritten
 from consensus_opt.optimizer.split_models import refuse_split_model, taken_for_replicas
 from consensus_opt.optimizer.state_dicts import KEY
 from consensus_opt.optimizer.views import Models, Workers
-from consensus_opt.rounds._broadcast import Broadcast
+from consensus_opt.rounds.broadcast import Broadcast
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.monitoring.telemetry import Sink, as_sinks

@@ -15,9 +15,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from consensus_opt.compression.checksums import checksum
 from consensus_opt.patching import WeakHook
 from consensus_opt.rounds.streaming.writes import is_routine_load
-from consensus_opt.transports.tensors import checksum
 
 
 class Loads:

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.optimizer.arguments import one_number
-from consensus_opt.rounds._agreement.handshake import Call
+from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.transports.buckets import Buckets

@@ -1,6 +1,6 @@
 """Refuses a model that is split over ranks, where the workers would average its different parts.
 
-``_routes/ddp.py`` refuses a DDP over some of the ranks, and ``rounds/context.py`` DTensors.
+DDP's route refuses a DDP over some of the ranks, and ``rounds/context.py`` DTensors.
 """
 
 from __future__ import annotations

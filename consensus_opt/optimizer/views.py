@@ -10,10 +10,10 @@ from weakref import WeakMethod
 
 from torch import nn
 
-from consensus_opt.backends._route import Route
+from consensus_opt.backends.route import Route
 from consensus_opt.optimizer import state_dicts
-from consensus_opt.rounds._agreement.handshake import Agreement, Call
-from consensus_opt.rounds._common import CommonValues
+from consensus_opt.rounds.agreement.handshake import Agreement, Call
+from consensus_opt.rounds.common_values import CommonValues
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step

@@ -11,15 +11,16 @@ import torch
 from torch import Tensor
 from torch.nn.utils import parametrize
 
-from consensus_opt._advice import advice, as_flag
+from consensus_opt.advice import advice, as_flag
+from consensus_opt.compression.parameters import model_compressor
 from consensus_opt.methods import Method
-from consensus_opt.rounds._agreement.handshake import describe
-from consensus_opt.rounds._common import LatestMean
-from consensus_opt.rounds._link_timer import LinkTimer
+from consensus_opt.rounds.agreement.handshake import describe
+from consensus_opt.rounds.common_values import LatestMean
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.guard import Guard
-from consensus_opt.rounds.monitoring._job import JobDescription
+from consensus_opt.rounds.link_timer import LinkTimer
 from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
+from consensus_opt.rounds.monitoring.job import JobDescription
 from consensus_opt.rounds.parameters import Inventory, Named
 from consensus_opt.rounds.probes import Searched
 from consensus_opt.rounds.step_timer import StepTimer
@@ -27,7 +28,6 @@ from consensus_opt.rounds.streaming.meter import Meter
 from consensus_opt.rounds.streaming.write_back import AddDecoded, AddDifference
 from consensus_opt.rounds.write_back import AddChange, KeepWrites, WriteBack
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compressors import model_compressor
 from consensus_opt.transports.tensors import addresses, distinct, layout
 from consensus_opt.transports.transport import Transport
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from consensus_opt.backends._route import Route
+from consensus_opt.backends.route import Route
 from consensus_opt.methods import Method
 from consensus_opt.patching import find_caller
 from consensus_opt.transports.tensors import can_be_averaged

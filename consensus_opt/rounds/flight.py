@@ -15,17 +15,18 @@ import torch
 from torch import Tensor
 from torch.profiler import record_function
 
+from consensus_opt.compression.parameters import Compressor
+from consensus_opt.compression.parameters.mixing import mixed, transfers, weighted
 from consensus_opt.methods import force
 from consensus_opt.methods.averaging import Leader
-from consensus_opt.rounds._agreement.handshake import Agreement
+from consensus_opt.rounds.agreement.handshake import Agreement
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.plan import Plan
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming import meter, parts
 from consensus_opt.rounds.write_back import Staging, WriteBack
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compressors import Compressor
-from consensus_opt.transports.pipeline import Pipeline, Preamble, mixed, transfers, weighted
+from consensus_opt.transports.pipeline import Pipeline, Preamble
 from consensus_opt.transports.transport import Pending, Transport
 
 _NO_PUSH = torch.zeros((), dtype=torch.float64, device="cpu")

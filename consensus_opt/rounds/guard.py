@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from consensus_opt._advice import advice
+from consensus_opt.advice import advice
 from consensus_opt.errors import EndOfDataError, NotFiniteError, PeerError, RankMismatchError
 from consensus_opt.transports.tensors import without_autocast
 from consensus_opt.transports.transport import Transport

@@ -17,13 +17,13 @@ from typing import Any
 
 from torch import Tensor
 
-from consensus_opt.backends._route import Route
+from consensus_opt.backends.route import Route
 from consensus_opt.methods import Method
-from consensus_opt.rounds._agreement.agree import Checks
-from consensus_opt.rounds._agreement.handshake import Call
-from consensus_opt.rounds._broadcast import Broadcast
-from consensus_opt.rounds._common import CommonValues
+from consensus_opt.rounds.agreement.agree import Checks
+from consensus_opt.rounds.agreement.handshake import Call
+from consensus_opt.rounds.broadcast import Broadcast
 from consensus_opt.rounds.buffers import BufferStore
+from consensus_opt.rounds.common_values import CommonValues
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions import control_variates
 from consensus_opt.rounds.extensions.extension import Step

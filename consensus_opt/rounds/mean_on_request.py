@@ -27,7 +27,7 @@ from torch import Tensor
 from consensus_opt.backends import threads, traffic
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.peers import SILENT_SECONDS, Peers
-from consensus_opt.transports.compressors import remainders
+from consensus_opt.compression.parameters import remainders
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
 _WEIGHTS, _STATISTICS, _LEAVES = "weights", "statistics", "leaves"

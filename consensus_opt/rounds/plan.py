@@ -17,7 +17,9 @@ import torch
 from torch import Tensor
 from torch.profiler import record_function
 
-from consensus_opt._advice import advice
+from consensus_opt.advice import advice
+from consensus_opt.compression.parameters import AnyCompressor, ModelCompressor, compressor
+from consensus_opt.compression.parameters.plain import Part
 from consensus_opt.methods.averaging import Leader, Weighted
 from consensus_opt.methods.consensus_distance import Sketch, of_squares
 from consensus_opt.methods.control import Forecast, Outcome
@@ -27,8 +29,6 @@ from consensus_opt.rounds.streaming import parts
 from consensus_opt.rounds.streaming.meter import Measured
 from consensus_opt.topology.mixing_matrix import Matrix, MixingMatrix
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compressors import AnyCompressor, ModelCompressor, compressor
-from consensus_opt.transports.compressors.plain import Part
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.transport import total
 

@@ -24,15 +24,15 @@ from torch.profiler import record_function
 
 from consensus_opt.methods import Method
 from consensus_opt.rounds import statistics
-from consensus_opt.rounds._agreement.agree import Deferred, Start
-from consensus_opt.rounds._agreement.handshake import Call
-from consensus_opt.rounds._round_keeper import RoundKeeper
+from consensus_opt.rounds.agreement.agree import Deferred, Start
+from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.extensions import extensions_of
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.plan import is_due, plan, steps_without_round
+from consensus_opt.rounds.round_keeper import RoundKeeper
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.step_timer import Computation
 from consensus_opt.rounds.streaming import ahead, feedback

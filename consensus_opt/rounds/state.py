@@ -12,11 +12,11 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 from torch import Tensor
 
+from consensus_opt.compression.parameters import AnyCompressor, ModelCompressor
 from consensus_opt.methods.drift import Drift
 from consensus_opt.methods.steering_state import SteeringState
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.streaming.writes import Writes
-from consensus_opt.transports.compressors import AnyCompressor, ModelCompressor
 
 Changes: TypeAlias = dict[str, Any]
 """New values for fields of the state."""

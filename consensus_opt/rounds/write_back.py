@@ -13,11 +13,11 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from consensus_opt.compression.parameters import AnyCompressor
+from consensus_opt.compression.parameters.plain import Part
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compressors import AnyCompressor
-from consensus_opt.transports.compressors.plain import Part
 from consensus_opt.transports.gates import common_gate
 from consensus_opt.transports.transport import Pending, Transport
 

@@ -1,4 +1,4 @@
-"""The interface through which workers reach each other, and the compression of rounds.
+"""The interface through which workers reach each other.
 
 The transports that use a network (torch.distributed, Horovod and MPI) are in ``backends/``. This
 package has what does not depend on a backend:
@@ -7,8 +7,6 @@ package has what does not depend on a backend:
 - ``hierarchical`` and ``stacked``: transports for workers of several ranks, and for simulations.
 - ``buckets`` and ``pipeline``: cut the parameters into messages, and keep some of them in flight.
 - ``plain_values``: sends Python values without unpickling them.
-- ``compressors/``, which is most of the code: sends the parameters of a round in 16 bits, 8 bits
-  or one bit. The codec for gradients is in ``quantized/``.
 """
 
 from consensus_opt.transports.hierarchical import HierarchicalTransport

@@ -2,24 +2,16 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import cache
-from pathlib import Path
 from typing import Any
 
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from consensus_opt.transports._cpu import SWITCH, call, is_array, is_built
-
-_CHECKSUM_SOURCE = Path(__file__).with_name("_cpu_checksum.c")
-_KERNEL_DTYPES = torch.float32, torch.int64
 _PLAIN = Tensor, torch.nn.Parameter
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-_CPU_CHUNK = 1 << 16
 _SEARCHED_BYTES = 32 << 20
 _AUTOCAST_DEVICES = "cpu", "cuda", "mps", "xpu"
 
@@ -66,46 +58,6 @@ def in_memory_order(tensor: Tensor, batch: tuple[int, ...] = ()) -> Tensor:
     strides = real.stride()
     axes = range(len(batch), real.dim())
     return real.permute(*range(len(batch)), *sorted(axes, key=lambda axis: -strides[axis]))
-
-
-def checksum(tensor: Tensor, batch: tuple[int, ...] = ()) -> Tensor:
-    """Return a 64-bit checksum for each worker; shape ``batch``."""
-    rows = in_memory_order(tensor, batch).reshape(*batch, -1).contiguous()
-    suits_kernel = rows.shape[-1] >= _CPU_CHUNK and rows.dtype in _KERNEL_DTYPES
-    if suits_kernel and is_array(rows, rows.dtype, rows.numel()) and _has_checksum_kernel():
-        return _kernel_checksum(rows)
-    return _plain_checksum(rows)
-
-
-@cache
-def _has_checksum_kernel() -> bool:
-    if os.environ.get(SWITCH) == "0" or not is_built(_CHECKSUM_SOURCE):
-        return False
-    values = torch.linspace(-3, 5, 2 * _CPU_CHUNK + 78, dtype=torch.float32, device="cpu")
-    views = (values.view(dtype) for dtype in _KERNEL_DTYPES)
-    try:
-        return all(torch.equal(_kernel_checksum(each), _plain_checksum(each)) for each in views)
-    except OSError:  # the library does not load, of which the codecs warn if a job needs them
-        return False
-
-
-def _kernel_checksum(values: Tensor) -> Tensor:
-    found = values.new_empty((), dtype=torch.int64)
-    call(_CHECKSUM_SOURCE, "checksum", values, values.itemsize == 8, len(values), _CPU_CHUNK, found)
-    return found
-
-
-def _plain_checksum(rows: Tensor) -> Tensor:
-    found = torch.zeros(rows.shape[:-1], dtype=torch.int64, device=rows.device)
-    most = _CPU_CHUNK if rows.device.type == "cpu" else 1 << 22  # launches cost more on a GPU
-    weights = torch.arange(1, 2 * min(most, rows.shape[-1]) + 1, 2, device=rows.device)
-    for part in torch.split(rows, most, dim=-1):
-        # A double would round away the low bits of a large 64-bit integer.
-        wide = part if part.itemsize == 8 else part.double()
-        bits = wide.view(torch.int64)
-        bits = bits ^ (bits >> 32)  # round numbers differ in high bits alone, which a sum loses
-        found = found * 31 + (bits * weights[: part.shape[-1]]).sum(-1)
-    return found
 
 
 def is_capturing(device: torch.device) -> bool:

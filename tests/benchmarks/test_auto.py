@@ -11,8 +11,8 @@ from benchmarks.auto import skew
 from benchmarks.common import store
 from benchmarks.common.launchers import ROOT
 from benchmarks.quality import rows, runs, tables
-from consensus_opt.methods._auto import MAX_GAP
-from consensus_opt.rounds.monitoring._data_skew import THRESHOLD
+from consensus_opt.methods.auto import MAX_GAP
+from consensus_opt.rounds.monitoring.data_skew import THRESHOLD
 
 RESULTS = ROOT / "benchmarks" / "results"
 RUNS = store.read(RESULTS / "auto.json")

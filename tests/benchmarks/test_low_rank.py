@@ -8,7 +8,7 @@ from benchmarks.common import store
 from benchmarks.common.launchers import ROOT
 from benchmarks.low_rank import runs as low_rank
 from benchmarks.real_size.jobs import TASKS
-from consensus_opt._auto import ladder
+from consensus_opt.autotune import ladder
 
 
 def test_a_low_rank_row_trains_within_its_bytes() -> None:

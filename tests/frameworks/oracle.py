@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from consensus_opt.quantized._reference import Reference
+from consensus_opt.gradient_sync.reference import Reference
 from tests.support.streamed import assert_streamed
 from tests.support.vit import HALF, PERIOD, STEPS
 

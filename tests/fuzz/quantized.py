@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from consensus_opt.quantized._reference import Reference
+from consensus_opt.gradient_sync.reference import Reference
 from tests.fuzz.cases import Case
 from tests.fuzz.oracle import LOCAL
 from tests.fuzz.run import Run

@@ -15,8 +15,8 @@ from unittest import mock
 import torch
 from torch import Tensor, nn
 
-from consensus_opt._prefix import patches
-from consensus_opt._prefix.options import Options
+from consensus_opt.prefix import patches
+from consensus_opt.prefix.options import Options
 from tests.differential.habits import frameworks, libraries
 from tests.differential.habits.loop import Loop
 from tests.differential.habits.scripts import VALIDATION, Network, Script

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from consensus_opt.cli import _run, main
+from consensus_opt.cli import main
+from consensus_opt.prefix import command as run_command
 from tests.prefix import RUN
 
 SHOW = "import os, sys; print(*(os.environ[name] for name in sys.argv[1:]))"
@@ -44,7 +45,7 @@ def test_the_inner_of_two_prefixes_wins() -> None:
     shown = run(
         "--total-steps=8", "--", *inner, "PYTHON_CONSENSUS_OPT", "PYTHONPATH", PYTHONPATH="/own"
     )
-    assert shown.stdout == f"replica-size=2 {_run._SITE}:/own\n"
+    assert shown.stdout == f"replica-size=2 {run_command._SITE}:/own\n"
 
 
 def test_the_check_of_identical_workers_can_be_turned_off() -> None:
@@ -107,7 +108,7 @@ def test_a_python_without_wrapt_says_so_if_it_could_train(has_torch: bool, tmp_p
 
 
 def test_old_pythons_can_parse_what_they_run_at_their_start() -> None:
-    source = Path(_run._SITE, "sitecustomize.py").read_text()
+    source = Path(run_command._SITE, "sitecustomize.py").read_text()
     tree = ast.parse(source, feature_version=(3, 4))
     newer = ("annotation", "returns", "kwonlyargs", "cause")
     assert not any(getattr(node, name, None) for node in ast.walk(tree) for name in newer)

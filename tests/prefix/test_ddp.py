@@ -26,8 +26,8 @@ from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer, local_sgd, quantized_gradients
-from consensus_opt._prefix import job as prefixed_job
-from consensus_opt._prefix import patches
+from consensus_opt.prefix import job as prefixed_job
+from consensus_opt.prefix import patches
 from tests.prefix.test_hook import hooked, trained
 from tests.support.harness import run_ranks
 from tests.support.launchers import Checks, run_checks

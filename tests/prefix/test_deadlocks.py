@@ -17,10 +17,10 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel as DDP
 
-from consensus_opt._prefix import patches
-from consensus_opt._prefix.guarantees import watchdog
-from consensus_opt._prefix.guarantees.deadlocks import Standstill, find_deadlock
 from consensus_opt.backends.ledger import Operation
+from consensus_opt.prefix import patches
+from consensus_opt.prefix.guarantees import watchdog
+from consensus_opt.prefix.guarantees.deadlocks import Standstill, find_deadlock
 from tests.prefix.test_local_steps import adam, network, options, train
 from tests.support.harness import run_ranks, run_ranks_loosely
 from tests.support.launchers import launch_loosely

@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import consensus_opt as co
 from benchmarks.elastic.nodes import Node, Site
-from consensus_opt._prefix import patches
+from consensus_opt.prefix import patches
 from tests.elastic.test_come_and_go import check_states, wait_for
 from tests.elastic.training import SILENCE, join_group, until_told
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from consensus_opt.cli import _run
+from consensus_opt.prefix import command as run_command
 from tests.prefix import RUN
 from tests.support.preload import FRESH
 
@@ -52,13 +52,13 @@ def test_a_killed_accelerate_leaves_the_users_files_as_they_were(tmp_path: Path)
     assert (found["FIRST"], found["SECOND"]) == ("home", "project")
     assert found["ACCELERATE_USE_DEEPSPEED"] == "true"
     assert found["PYTHON_CONSENSUS_OPT"] == "replica-size=auto+total-steps=8"
-    assert _run._SITE in found["PYTHONPATH"]
+    assert run_command._SITE in found["PYTHONPATH"]
     assert "DS_ENV_FILE" not in found
 
 
 def test_lines_of_the_users_file_do_not_hide_the_commands_variables(tmp_path: Path) -> None:
     (tmp_path / "own").write_text("PYTHONPATH=/own\nPYTHON_CONSENSUS_OPT=replica-size=2\n")
     found = exported_by_killed(DEEPSPEED, tmp_path, DS_ENV_FILE="own", GLOO_SOCKET_IFNAME="lo")
-    assert found["PYTHONPATH"] == f"{_run._SITE}:/own"
+    assert found["PYTHONPATH"] == f"{run_command._SITE}:/own"
     assert found["PYTHON_CONSENSUS_OPT"] == "replica-size=auto+total-steps=8"
     assert found["PYTHON_CONSENSUS_OPT_IFNAME"] == "lo"

@@ -28,10 +28,10 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.testing import assert_close
 
 from consensus_opt import local_sgd
-from consensus_opt._prefix import notices, patches
-from consensus_opt._prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt.integrations import fsdp
 from consensus_opt.patching import instances
+from consensus_opt.prefix import notices, patches
+from consensus_opt.prefix.hidden_optimizer import HiddenOptimizer
 from tests.prefix import RUN
 from tests.prefix.test_launchers import BIN, output_of
 from tests.support.harness import run_ranks

@@ -17,9 +17,9 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.nn.utils import parameters_to_vector
 
-from consensus_opt._prefix import notices, patches
-from consensus_opt._prefix.guarantees.passes import Passes
-from consensus_opt._prefix.options import Options
+from consensus_opt.prefix import notices, patches
+from consensus_opt.prefix.guarantees.passes import Passes
+from consensus_opt.prefix.options import Options
 from tests.prefix.test_local_steps import (
     adam,
     are_equal,

@@ -25,11 +25,11 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer, quantized_gradients
-from consensus_opt._advice import DIVERGING_RANKS
-from consensus_opt._prefix import notices, patches, script_calls
-from consensus_opt._prefix.options import Options, read_method
+from consensus_opt.advice import DIVERGING_RANKS
 from consensus_opt.backends import traffic
 from consensus_opt.cli import main
+from consensus_opt.prefix import notices, patches, script_calls
+from consensus_opt.prefix.options import Options, read_method
 from tests.support.harness import run_ranks
 from tests.support.launchers import Checks, run_checks
 from tests.support.shared_jobs import selected

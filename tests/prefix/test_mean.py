@@ -21,9 +21,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 
-from consensus_opt._prefix import patches
-from consensus_opt._prefix.options import Options
 from consensus_opt.backends.peers import Peers
+from consensus_opt.prefix import patches
+from consensus_opt.prefix.options import Options
 from tests.differential.habits.scripts import VALIDATION, Network, Script, batch
 from tests.prefix.mean_jobs import ALL_READ, FEW_READ, Recorded, values_of
 from tests.prefix.test_local_steps import are_equal, hidden, of_ranks, options

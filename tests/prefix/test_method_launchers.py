@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from consensus_opt import consensus_control
-from consensus_opt._prefix.options import Options
+from consensus_opt.prefix.options import Options
 from tests.benchmarks.test_network import as_root  # noqa: F401
 from tests.prefix import RUN
 from tests.prefix.test_launchers import BIN, START, lines_of, on_first_node, output_of  # noqa: F401

@@ -19,7 +19,7 @@ from torch.nn.utils import (
     get_total_norm,
 )  # before the patch
 
-from consensus_opt._prefix import patches
+from consensus_opt.prefix import patches
 from consensus_opt.transports.tensors import local
 from tests.prefix.test_local_steps import adam, are_equal, loss_of, network, of_ranks, options
 from tests.support.harness import run_ranks

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import consensus_opt as co
-from consensus_opt._prefix.options import Options, read_method
 from consensus_opt.methods.schedules import Constant
+from consensus_opt.prefix.options import Options, read_method
 from tests.prefix.test_command import run
 
 

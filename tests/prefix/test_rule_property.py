@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.nn.utils import parameters_to_vector
 
-from consensus_opt._prefix import patches
+from consensus_opt.prefix import patches
 from tests.prefix.test_guarantees import INPUTS, Prefix
 from tests.prefix.test_local_steps import are_equal, batch, options
 from tests.support.engines import closing_groups

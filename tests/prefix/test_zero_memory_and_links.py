@@ -11,9 +11,9 @@ import torch
 from torch import nn
 
 from consensus_opt import controlled_streaming, dppf, quantized_gradients
-from consensus_opt._prefix.deepspeed_memory import choose
-from consensus_opt.integrations.deepspeed._checkpoints.identical_files import link_to_worker_0
-from consensus_opt.integrations.deepspeed._memory import Memory, TrainingState
+from consensus_opt.integrations.deepspeed.checkpoints.identical_files import link_to_worker_0
+from consensus_opt.integrations.deepspeed.memory import Memory, TrainingState
+from consensus_opt.prefix.deepspeed_memory import choose
 
 NAME = "mp_rank_00_model_states.pt"
 

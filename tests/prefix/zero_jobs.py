@@ -222,10 +222,10 @@ def quantized() -> None:
 def simulated_memory(size: int) -> Any:
     """Let the node seem to have this many bytes, to rank 1 alone."""
     from consensus_opt.backends.main_memory import MainMemory  # plain jobs import nothing of ours
-    from consensus_opt.integrations.deepspeed import _memory
+    from consensus_opt.integrations.deepspeed import memory
 
     seen = size if RANK == 1 else 10**12
-    return patch.object(_memory, "main_memory", lambda: MainMemory(seen, seen))
+    return patch.object(memory, "main_memory", lambda: MainMemory(seen, seen))
 
 
 def local_steps(job: str) -> None:
@@ -271,7 +271,7 @@ def without_prefix() -> None:
     """With ``--to-plain`` this job ends in Trainer's first step."""
     engines = [resumed("quantized", name) for name in SETUPS]
     engines += [resumed("dppf", name, takes_mean=True) for name in "23"]
-    with_trainer("dropped", "quantized/checkpoint-4", 6)
+    with_trainer("dropped", "gradient_sync/checkpoint-4", 6)
     assert all(are_identical(train(engine, 9)) for engine in engines)
 
 
@@ -289,7 +289,7 @@ def four_ranks() -> None:
 if __name__ == "__main__":
     warnings.simplefilter("ignore", FutureWarning)
     if os.environ.get("PREFIX_OPTIONS"):  # a preloaded rank does not run the prefix's sitecustomize
-        from consensus_opt._prefix import notices, patches
+        from consensus_opt.prefix import notices, patches
 
         notices._LOGGED_OPTIMIZERS = sys.maxsize  # each case stands for a script
         patches.start(os.environ["PREFIX_OPTIONS"])

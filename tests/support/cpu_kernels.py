@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 import torch
 
-from consensus_opt.transports import _cpu
+from consensus_opt.compression import cpu
 
 ROOT = Path(__file__).parents[2]
-_ARE_BUILT = all(map(_cpu.is_built, (ROOT / "consensus_opt").rglob("*.c")))
+_ARE_BUILT = all(map(cpu.is_built, (ROOT / "consensus_opt").rglob("*.c")))
 needs_kernels = pytest.mark.skipif(
     not (_ARE_BUILT or os.environ.get("CI")), reason="tools/kernels.sh builds the CPU kernels"
 )
@@ -34,8 +34,8 @@ def build(source: Path, folder: Path, *compiler: str) -> Path:
     ]
     (flags,) = (ast.literal_eval(n.value) for n in assignments if n.targets[0].id == "FLAGS")
     copy = Path(shutil.copy(source, folder))
-    options = f"-I{Path(_cpu.__file__).parent}", "-shared", "-fPIC", *flags
-    subprocess.run([*compiler, *options, copy, "-o", _cpu._library(copy)], check=True)
+    options = f"-I{Path(cpu.__file__).parent}", "-shared", "-fPIC", *flags
+    subprocess.run([*compiler, *options, copy, "-o", cpu._library(copy)], check=True)
     return copy
 
 

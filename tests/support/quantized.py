@@ -14,8 +14,8 @@ import torch
 from torch import nn
 
 from consensus_opt.backends.base import BackendTransport
-from consensus_opt.quantized import _exchange, _layout
-from consensus_opt.quantized._reference import Reference
+from consensus_opt.gradient_sync import exchange, layout
+from consensus_opt.gradient_sync.reference import Reference
 from tests.support.differences import catching_differences
 from tests.support.problems import embedding, flat, loss_of, same
 
@@ -57,7 +57,7 @@ def counts_negotiations_as_waiting(wrap: Wrap, rank: int) -> None:
     optimizer._keeper.monitor.sinks = [records.append]
     with (
         mock.patch.object(BackendTransport, "gather", gather),
-        mock.patch.object(_exchange, "time", SimpleNamespace(perf_counter=lambda: len(gathers))),
+        mock.patch.object(exchange, "time", SimpleNamespace(perf_counter=lambda: len(gathers))),
     ):
         step(called, optimizer, rank, 6)
     assert gathers
@@ -84,7 +84,7 @@ def follows_the_reference(wrap: Wrap, rank: int, nodes: int, ranks: int, bits: i
 
 def cutting_as_in_0_5_0() -> Any:
     """Return a context in which each gradient is cut into equal contiguous runs."""
-    return mock.patch.object(_layout, "grid_for", return_value=None)
+    return mock.patch.object(layout, "grid_for", return_value=None)
 
 
 def resumes_bitwise(wrap: Wrap, rank: int) -> None:

@@ -11,12 +11,12 @@ import torch
 from benchmarks.simulated_gpu.cluster import Cluster, model_and_optimizer
 from benchmarks.simulated_gpu.streams import Stream
 from consensus_opt import ConsensusOptimizer, Method
-from consensus_opt.backends._route import Route
-from consensus_opt.integrations.deepspeed._gradients import _PARTITIONS, ZeROAverager
-from consensus_opt.quantized._buckets import HookedAverager
-from consensus_opt.quantized._exchange import Exchange
-from consensus_opt.quantized._layout import Gradient
-from consensus_opt.quantized._steps import ReducingEngine
+from consensus_opt.backends.route import Route
+from consensus_opt.gradient_sync.buckets import HookedAverager
+from consensus_opt.gradient_sync.exchange import Exchange
+from consensus_opt.gradient_sync.layout import Gradient
+from consensus_opt.gradient_sync.steps import ReducingEngine
+from consensus_opt.integrations.deepspeed.gradients import _PARTITIONS, ZeROAverager
 from consensus_opt.transports import Transport
 
 LAYER_SECONDS = 0.002

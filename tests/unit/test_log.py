@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from consensus_opt import _log
+from consensus_opt import log
 
 # The module runs alone in a new process, so that a test needs neither torch nor any cleaning up.
 SCRIPT = """
@@ -52,7 +52,7 @@ FAILURES = {
 
 def run(setup: str) -> str:
     """Return the output of a process that has ended with status 0."""
-    command = [sys.executable, "-I", "-S", "-c", SCRIPT.format(path=_log.__file__, setup=setup)]
+    command = [sys.executable, "-I", "-S", "-c", SCRIPT.format(path=log.__file__, setup=setup)]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
     return done.stdout + done.stderr
 

@@ -114,7 +114,7 @@ def test_R079_without_a_compiler_the_sdist_installs_and_quantizes(
     assert not [*tmp_path.rglob("*.so")]
     code = (
         "import torch, warnings\n"
-        "from consensus_opt.quantized._self_check import codec_for\n"
+        "from consensus_opt.compression.gradients.self_check import codec_for\n"
         "warnings.simplefilter('error')\n"
         "print(type(codec_for(4, [(0, 9)], torch.device('cpu'))).__name__)"
     )

@@ -19,17 +19,17 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from consensus_opt.backends.gradients import _sparse
-from consensus_opt.backends.gradients._hooks import ParameterHooks, can_train
-from consensus_opt.backends.gradients._settings import Connection, Reduction
+from consensus_opt.backends.gradients import sparse
 from consensus_opt.backends.gradients.autograd import after_backward, after_node
 from consensus_opt.backends.gradients.buckets import PredictedBucket, fill
 from consensus_opt.backends.gradients.coordinator import Call, Coordinator, Status, end_passes
 from consensus_opt.backends.gradients.edits import Averaged, Edit, needs_average
+from consensus_opt.backends.gradients.hooks import ParameterHooks, can_train
+from consensus_opt.backends.gradients.settings import Connection, Reduction
+from consensus_opt.compression.checksums import checksum
 from consensus_opt.patching import patched
 from consensus_opt.transports import Pending, Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
-from consensus_opt.transports.tensors import checksum
 from consensus_opt.transports.transport import Done
 
 _IN_HOOK = Lock()
@@ -110,7 +110,7 @@ class GradientAverager:
             del self._coordinator.averagers[self.key]
 
     def _after_step(self, *_: Any) -> None:
-        _sparse.allow_dense_reads(self._made_dense)
+        sparse.allow_dense_reads(self._made_dense)
         self._begin_step()
 
     def _begin_step(self) -> None:
@@ -205,7 +205,7 @@ class GradientAverager:
         if optimizer.mean_model.in_place is None:  # otherwise step() raises
             self._wait(Call.STEP)
             if self._made_dense:
-                _sparse.make_sparse(optimizer.inner, self._made_dense)
+                sparse.make_sparse(optimizer.inner, self._made_dense)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _wait(self, call: Call) -> None:
@@ -353,7 +353,7 @@ class GradientAverager:
 
     def _keep_dense(self, sparse_dims: dict[Tensor, int]) -> None:
         """Zero the entries of the gradients that ``sparse_as_dense`` leaves dense for now."""
-        for p in _sparse.dense_before_step(self._optimizer):
+        for p in sparse.dense_before_step(self._optimizer):
             if sparse_dims.get(p):
                 self._made_dense[p] = sparse_dims[p]
                 sparse_dims[p] = 0

@@ -34,10 +34,10 @@ from weakref import WeakValueDictionary
 import torch
 from torch import Tensor
 
-from consensus_opt._advice import advice
+from consensus_opt.advice import advice
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.gloo import GlooTransport
-from consensus_opt.backends.gradients import _tickets
+from consensus_opt.backends.gradients import tickets
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 
 _COORDINATORS: dict[tuple[int, ...], Coordinator] = {}
@@ -231,7 +231,7 @@ class Coordinator:
         while True:
             rows = self._gather(call, zlib.crc32(text.encode()))
             waits = [(Call(kind), ticket) for kind, ticket in rows.tolist() if kind in _WAITS]
-            missing = {kind for kind, ticket in waits if not _tickets.is_drawn(ticket)}
+            missing = {kind for kind, ticket in waits if not tickets.is_drawn(ticket)}
             # A rank that only polls may yet bring its gradients, which synchronize() promises.
             leaves = {Call.BACKWARD: _WAITS, Call.SYNCHRONIZE: {Call.WAIT}}.get(call, set())
             if self._awaited is not None or not waits or missing & leaves:
@@ -366,7 +366,7 @@ def coordinators() -> list[Coordinator]:
 def restart() -> None:
     """Forget the earlier ranks, as a process has that has just joined the job."""
     _COORDINATORS.clear()
-    _tickets.restart()
+    tickets.restart()
 
 
 def end_passes() -> None:

@@ -25,8 +25,8 @@ from typing import Any
 
 import numpy as np
 
-from consensus_opt._log import write
 from consensus_opt.errors import TIMEOUT, PeerError
+from consensus_opt.log import write
 from consensus_opt.transports.pipeline import finish_rounds
 
 _EXITED = 32766  # an unusual tag, because it is used on COMM_WORLD

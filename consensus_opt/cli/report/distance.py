@@ -9,7 +9,7 @@ import numpy as np
 from consensus_opt.cli.report.files import Table
 from consensus_opt.cli.report.run import Run
 from consensus_opt.cli.report.words import Finding, counted, percent
-from consensus_opt.rounds.monitoring._wording import remedy_for
+from consensus_opt.rounds.monitoring.wording import remedy_for
 
 _ABOVE = 1.2
 """Up to this multiple of its target a distance is on target: sketches err by as much."""

@@ -17,8 +17,8 @@ from consensus_opt.cli.report.files import Table
 from consensus_opt.cli.report.run import Run, steps_of
 from consensus_opt.cli.report.words import Finding, percent
 from consensus_opt.cli.units import scaled
-from consensus_opt.rounds.monitoring._wording import LINK_REMEDY
 from consensus_opt.rounds.monitoring.stragglers import NOISE, SLOW, name_worker
+from consensus_opt.rounds.monitoring.wording import LINK_REMEDY
 
 _MUCH = 0.1
 """The share of the time from which waiting calls for a change."""

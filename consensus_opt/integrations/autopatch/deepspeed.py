@@ -14,8 +14,8 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any, TypeAlias
 
-from consensus_opt._log import warn
 from consensus_opt.integrations.autopatch import block
+from consensus_opt.log import warn
 from consensus_opt.patching import after_import, wrap
 
 Handler: TypeAlias = Callable[[dict[str, Any], Callable[[], Any]], Any]

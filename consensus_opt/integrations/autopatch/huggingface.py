@@ -10,8 +10,8 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from consensus_opt._log import warn
 from consensus_opt.integrations.autopatch.block import BLOCK, deepspeed_config
+from consensus_opt.log import warn
 from consensus_opt.patching import after_import, require, wrap
 
 

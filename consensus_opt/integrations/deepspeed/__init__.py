@@ -18,17 +18,16 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
-from consensus_opt._log import warn
 from consensus_opt.backends.detect import refuse_to_train_alone
 from consensus_opt.integrations.autopatch import block
-from consensus_opt.integrations.deepspeed import _config as configuration
-from consensus_opt.integrations.deepspeed import _library as library
-from consensus_opt.integrations.deepspeed import _patches as patches
-from consensus_opt.integrations.deepspeed._checkpoints import keep_checkpoints
-from consensus_opt.integrations.deepspeed._checkpoints import mean_state_dict as mean_state_dict
-from consensus_opt.integrations.deepspeed._gradients import bucket_size
-from consensus_opt.integrations.deepspeed._optimizer import EngineOptimizer as EngineOptimizer
-from consensus_opt.integrations.deepspeed._replica import Replica
+from consensus_opt.integrations.deepspeed import config as configuration
+from consensus_opt.integrations.deepspeed import library, patches
+from consensus_opt.integrations.deepspeed.checkpoints import keep_checkpoints
+from consensus_opt.integrations.deepspeed.checkpoints import mean_state_dict as mean_state_dict
+from consensus_opt.integrations.deepspeed.gradients import bucket_size
+from consensus_opt.integrations.deepspeed.optimizer import EngineOptimizer as EngineOptimizer
+from consensus_opt.integrations.deepspeed.replica import Replica
+from consensus_opt.log import warn
 from consensus_opt.optimizer.schedulers import scheduled_steps
 
 _ATTRIBUTE = "_consensus_opt"

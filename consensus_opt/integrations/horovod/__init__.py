@@ -10,20 +10,20 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from consensus_opt.backends._horovod_guards import guarded, needs_guard
 from consensus_opt.backends.gradients.averager import averager_of
 from consensus_opt.backends.gradients.coordinator import unguarded
 from consensus_opt.backends.horovod import HorovodPeerError, HorovodTransport, hvd
 from consensus_opt.backends.horovod_gloo import BesideHorovod
+from consensus_opt.backends.horovod_guards import guarded, needs_guard
 from consensus_opt.backends.horovod_join import join
 from consensus_opt.backends.replica_size import ReplicaSize
-from consensus_opt.integrations.horovod._engine import HorovodEngine
-from consensus_opt.integrations.horovod._options import is_quantized, refuse_gradient_options
-from consensus_opt.integrations.horovod._state import broadcast_parameters, broadcast_state, follow
+from consensus_opt.integrations.horovod.engine import HorovodEngine
+from consensus_opt.integrations.horovod.options import is_quantized, refuse_gradient_options
+from consensus_opt.integrations.horovod.state import broadcast_parameters, broadcast_state, follow
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
-from consensus_opt.optimizer._change import keeper_for
 from consensus_opt.optimizer.arguments import check_kinds
+from consensus_opt.optimizer.change import keeper_for
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers
 from consensus_opt.optimizer.split_models import refuse_split_model
 from consensus_opt.patching import find_caller

@@ -22,15 +22,15 @@ from quantiphy import Quantity
 from torch import optim
 
 from consensus_opt import topology as graphs
-from consensus_opt.methods import _auto, averaging, control, method, recipes, schedules, timing
+from consensus_opt.compression.parameters import KINDS
+from consensus_opt.methods import auto, averaging, control, method, recipes, schedules, timing
 from consensus_opt.methods.description.refusal import Refusal, guess
 from consensus_opt.methods.description.syntax import Settings, flattened, snake_case, squeezed
 from consensus_opt.methods.outer import OuterOptimizer
-from consensus_opt.transports.compressors import KINDS
 
 COMPONENTS = {
     name: each
-    for module in (schedules, timing, averaging, control, method, _auto, graphs)
+    for module in (schedules, timing, averaging, control, method, auto, graphs)
     for name, each in vars(module).items()
     if is_dataclass(each) and isinstance(each, type) and not inspect.isabstract(each)
     if name not in ("Weighted", "Distance", "Outcome", "MixingMatrix")  # a base class, and results

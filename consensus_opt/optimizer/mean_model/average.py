@@ -16,8 +16,8 @@ from typing import Any, Literal
 import torch
 from torch import Tensor, nn
 
+from consensus_opt.compression.parameters.mixing import transfers
 from consensus_opt.optimizer import means
-from consensus_opt.optimizer.mean_model._estimate import write_estimates
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers, Recompute, check_buffers
 from consensus_opt.optimizer.mean_model.buffers import (
     common_buffers,
@@ -27,16 +27,17 @@ from consensus_opt.optimizer.mean_model.buffers import (
     without_nan,
     without_statistics,
 )
+from consensus_opt.optimizer.mean_model.estimate import write_estimates
 from consensus_opt.optimizer.mean_model.modes import Adapters, Modes
 from consensus_opt.optimizer.mean_model.snapshot import Snapshot, make_writable
 from consensus_opt.optimizer.mean_model.writes import MeanModelWatch
 from consensus_opt.patching import patched
-from consensus_opt.rounds._agreement.alignment import differing, layouts
-from consensus_opt.rounds._agreement.handshake import Call, common
+from consensus_opt.rounds.agreement.alignment import differing, layouts
+from consensus_opt.rounds.agreement.handshake import Call, common
 from consensus_opt.rounds.extensions.optimizer_state import averaged_state
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.parameters import Named
-from consensus_opt.transports.pipeline import Pipeline, broadcast, transfers
+from consensus_opt.transports.pipeline import Pipeline, broadcast
 from consensus_opt.transports.tensors import distinct, has_mean
 from consensus_opt.transports.transport import Transport
 

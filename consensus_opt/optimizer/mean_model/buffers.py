@@ -10,8 +10,8 @@ from torch.nn.utils.parametrizations import _SpectralNorm
 from torch.nn.utils.parametrize import ParametrizationList
 from torch.nn.utils.spectral_norm import SpectralNorm
 
-from consensus_opt._advice import advice
-from consensus_opt.rounds._agreement.handshake import common
+from consensus_opt.advice import advice
+from consensus_opt.rounds.agreement.handshake import common
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.monitoring import unaveraged
 from consensus_opt.rounds.parameters import is_statistic

@@ -10,12 +10,8 @@ from weakref import WeakSet
 import torch
 from torch import Tensor, nn
 
-from consensus_opt.transports.tensors import (
-    can_be_averaged,
-    checksum,
-    in_memory_order,
-    overwrite,
-)
+from consensus_opt.compression.checksums import checksum
+from consensus_opt.transports.tensors import can_be_averaged, in_memory_order, overwrite
 
 _OPEN: WeakSet[Snapshot] = WeakSet()
 _LOCK = threading.Lock()

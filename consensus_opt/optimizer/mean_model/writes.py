@@ -9,11 +9,12 @@ from collections.abc import Iterator
 import torch
 from torch import Tensor, nn
 
-from consensus_opt._log import warn
+from consensus_opt.compression.checksums import checksum
+from consensus_opt.log import warn
 from consensus_opt.optimizer.mean_model.modes import Adapters, Modes
 from consensus_opt.optimizer.mean_model.snapshot import Snapshot
 from consensus_opt.rounds.parameters import Inventory
-from consensus_opt.transports.tensors import checksum, local
+from consensus_opt.transports.tensors import local
 
 _SUM_ERROR = 1e-5
 """A bound on the relative rounding error of a mean over some hundred ranks in fp32."""

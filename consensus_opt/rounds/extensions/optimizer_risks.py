@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.extensions._trust_ratio import TrustRatio
 from consensus_opt.rounds.extensions.extension import Extension, Step, sample_gradients
+from consensus_opt.rounds.extensions.trust_ratio import TrustRatio
 from consensus_opt.rounds.monitoring.risks import MANY_WORKERS, Risk
 from consensus_opt.rounds.state import State
 

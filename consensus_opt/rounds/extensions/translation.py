@@ -4,7 +4,7 @@ An adaptive optimizer moves the workers' mean less than DDP's model, by a *short
 sqrt(n). Under ``Steering`` the headers measure it (``methods/motion.py``). Without them, and under
 ``torch.compile``, it is taken to be sqrt(n). The first updates show whether the optimizer is
 adaptive (``linearity.py``). SGD needs no rescaling, and LARS must not get any
-(``_trust_ratio.py``).
+(``trust_ratio.py``).
 
 - The learning rate is multiplied by the shortfall, but not beyond its own peak: a larger one
   drives the workers apart. Under ``Steering`` a learning rate that is small beside the weights may
@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.optim import Adam, AdamW, RMSprop
 
-from consensus_opt._log import LOG
+from consensus_opt.log import LOG
 from consensus_opt.methods import tuning
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.engine import has_second_moment

@@ -9,16 +9,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from consensus_opt._advice import advice
-from consensus_opt._log import warn
+from consensus_opt.advice import advice
+from consensus_opt.compression.checksums import checksum
+from consensus_opt.log import warn
 from consensus_opt.methods.force import Force
-from consensus_opt.rounds._agreement.handshake import Header, fingerprint
+from consensus_opt.rounds.agreement.handshake import Header, fingerprint
 from consensus_opt.rounds.engine import Engine
-from consensus_opt.rounds.monitoring._data_skew import GradientSketch
+from consensus_opt.rounds.monitoring.data_skew import GradientSketch
 from consensus_opt.rounds.monitoring.frozen import FrozenWeights
 from consensus_opt.rounds.monitoring.gradient_sample import GradientSample
 from consensus_opt.rounds.monitoring.risks import Risk
-from consensus_opt.transports.tensors import checksum
 
 PATIENCE = 10
 """Rebuilt references before the warning."""

@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor
 
-from consensus_opt.rounds._agreement.handshake import Header
+from consensus_opt.rounds.agreement.handshake import Header
 from consensus_opt.rounds.parameters import Inventory, Named
 from consensus_opt.transports.tensors import has_mean, in_memory_order, start_copy_to_host
 

@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterable
 import torch
 from torch import Tensor
 
-from consensus_opt.transports.tensors import checksum, in_memory_order, start_copy_to_host
+from consensus_opt.compression.checksums import checksum
+from consensus_opt.transports.tensors import in_memory_order, start_copy_to_host
 
 INTERVAL = 16
 """Steps between two samples."""

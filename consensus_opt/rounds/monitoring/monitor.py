@@ -9,24 +9,19 @@ from multiprocessing.util import Finalize
 
 import torch
 
-from consensus_opt.backends._route import Route
+from consensus_opt.backends.route import Route
 from consensus_opt.methods.control import KeepBelow
 from consensus_opt.methods.steering import Steering
 from consensus_opt.methods.steering_state import Reading
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.flight import Flight
-from consensus_opt.rounds.monitoring import (
-    _data_skew,
-    gradient_sample,
-    idle_settings,
-    unaveraged,
-)
-from consensus_opt.rounds.monitoring._wording import LINK_REMEDY, is_link
+from consensus_opt.rounds.monitoring import data_skew, gradient_sample, idle_settings, unaveraged
 from consensus_opt.rounds.monitoring.own_saves import OwnSaves
 from consensus_opt.rounds.monitoring.risks import Risk, may_fall_back
 from consensus_opt.rounds.monitoring.run_log import RunLog
 from consensus_opt.rounds.monitoring.stragglers import with_step_times
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord, Sink, tell
+from consensus_opt.rounds.monitoring.wording import LINK_REMEDY, is_link
 from consensus_opt.rounds.parameters import Named
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming.meter import Measured
@@ -63,7 +58,7 @@ class Monitor:
         self.reading: Reading | None = None
         self.granted = 0
         self.began = time.perf_counter()
-        self.data_skew = _data_skew.DataSkew()
+        self.data_skew = data_skew.DataSkew()
         self.risk = Risk.NONE
         self.checks_unaveraged = True
         self._norms = Named()
@@ -97,7 +92,7 @@ class Monitor:
         """Go on under a new method, and forget what was measured of the old one."""
         self.waited = 0.0
         self._first = None
-        self.data_skew = _data_skew.DataSkew()
+        self.data_skew = data_skew.DataSkew()
         self.risk = Risk.NONE
         self.saves.are_workers_equal = not context.has_rounds
         self.log.change_method(context.job, state.clock)

@@ -17,15 +17,15 @@ from weakref import WeakSet
 
 from torch import Tensor
 
-from consensus_opt._log import LOG as LOG
 from consensus_opt.backends import traffic
+from consensus_opt.log import LOG as LOG
 from consensus_opt.methods import Method
 from consensus_opt.rounds.monitoring import gradient_sample
-from consensus_opt.rounds.monitoring._job import JobDescription
-from consensus_opt.rounds.monitoring._wording import announced, named, start_line
+from consensus_opt.rounds.monitoring.job import JobDescription
 from consensus_opt.rounds.monitoring.stragglers import Stragglers
 from consensus_opt.rounds.monitoring.summary import Summary
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord
+from consensus_opt.rounds.monitoring.wording import announced, named, start_line
 
 ADVICE = (
     "call eval() of the ConsensusOptimizer on all ranks before you evaluate or save, and its "

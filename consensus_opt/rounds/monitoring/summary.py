@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from statistics import median
 from typing import NamedTuple
 
-from consensus_opt._advice import advice
-from consensus_opt.rounds.monitoring._wording import LINK_REMEDY, remedy_for, size_of
+from consensus_opt.advice import advice
+from consensus_opt.rounds.monitoring.wording import LINK_REMEDY, remedy_for, size_of
 
 _HEALTHY = 2.5
 """A multiple of the target. Control itself allows up to ``BLOCKING_TARGET ** 2``, or 2.25."""

@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from consensus_opt._log import warn
+from consensus_opt.log import warn
 
 
 @dataclass(frozen=True)

@@ -8,11 +8,12 @@ from itertools import compress
 import torch
 from torch.optim import Optimizer
 
-from consensus_opt._advice import advice
+from consensus_opt.advice import advice
+from consensus_opt.compression.checksums import checksum
 from consensus_opt.patching import instances
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.parameters import Named, is_statistic
-from consensus_opt.transports.tensors import checksum, has_mean, local
+from consensus_opt.transports.tensors import has_mean, local
 
 
 @torch.no_grad()

@@ -2,7 +2,7 @@
 
 This is an overlapped step of ``controlled_streaming()``, with the parameters x and the reference
 copy r. The files are below ``rounds/``, except for ``methods/default_rule.py`` and
-``transports/compressors/one_bit.py``::
+``compression/parameters/one_bit.py``::
 
     training thread                                              background thread or side stream
     -----------------------------------------------------------  --------------------------------

@@ -12,8 +12,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from consensus_opt.compression.parameters import AnyCompressor
 from consensus_opt.methods import Method
-from consensus_opt.rounds._agreement.handshake import Header
+from consensus_opt.rounds.agreement.handshake import Header
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.flight import Flight
@@ -21,7 +22,6 @@ from consensus_opt.rounds.plan import plan
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming import parts
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compressors import AnyCompressor
 
 
 class AgreedLayout(NamedTuple):

@@ -15,17 +15,17 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from consensus_opt.compression.parameters import model_compressor
+from consensus_opt.compression.parameters.model import Probe
+from consensus_opt.compression.parameters.sample import Sample, weighted
+from consensus_opt.compression.parameters.self_check import sample_for
 from consensus_opt.methods import Method
 from consensus_opt.methods.motion import rounded
 from consensus_opt.methods.steering_state import Reading
-from consensus_opt.rounds._agreement.handshake import Agreement
-from consensus_opt.rounds.monitoring import _data_skew
+from consensus_opt.rounds.agreement.handshake import Agreement
+from consensus_opt.rounds.monitoring import data_skew
 from consensus_opt.topology.mixing_matrix import Matrix
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compressors import model_compressor
-from consensus_opt.transports.compressors.model import Probe
-from consensus_opt.transports.compressors.sample import Sample, weighted
-from consensus_opt.transports.compressors.self_check import sample_for
 from consensus_opt.transports.tensors import start_copy_to_device, start_copy_to_host
 
 _POSITION, _UPDATE = 64, 32
@@ -67,7 +67,7 @@ class Scalars(NamedTuple):
 
 
 _GRADIENT_START = _POSITION + _UPDATE
-_SKETCHES = _GRADIENT_START + _data_skew.WIDTH
+_SKETCHES = _GRADIENT_START + data_skew.WIDTH
 WIDTH = _SKETCHES + len(Scalars._fields)
 """The fp32 values of a measurement; an even number, because they are sent as fp64."""
 
@@ -113,7 +113,7 @@ class Meter:
         self.runs.append((0, 0, padding))
         self._zero = self._weights.new_zeros(*x.batch, 1)
         self._no_update = self._zero.expand(*x.batch, _UPDATE)
-        self._no_gradient = self._zero.expand(*x.batch, _data_skew.WIDTH)
+        self._no_gradient = self._zero.expand(*x.batch, data_skew.WIDTH)
         self._no_integer = self._zero.view(torch.int32)[..., 0]
         counts = Counter[float]()
         for row in x.rows:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from consensus_opt.compression.parameters import model_compressor
+from consensus_opt.compression.parameters.model import Probe, Runs
+from consensus_opt.compression.parameters.plain import Part
 from consensus_opt.methods import tuning
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.state import State
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compressors import model_compressor
-from consensus_opt.transports.compressors.model import Probe, Runs
-from consensus_opt.transports.compressors.plain import Part
 
 
 def is_awaited(context: Context, state: State) -> bool:

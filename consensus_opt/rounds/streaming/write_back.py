@@ -8,9 +8,9 @@ from itertools import chain, groupby
 import torch
 from torch import Tensor
 
+from consensus_opt.compression.parameters import Compressor, ModelCompressor
 from consensus_opt.rounds.write_back import Staging, WriteBack
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compressors import Compressor, ModelCompressor
 from consensus_opt.transports.transport import Pending, Transport
 
 

@@ -24,11 +24,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from consensus_opt.compression.parameters.plain import Part
 from consensus_opt.methods import Method
 from consensus_opt.methods.steering_state import Reading, SteeringState
 from consensus_opt.rounds.context import Participants
 from consensus_opt.rounds.probes import Searched
-from consensus_opt.transports.compressors.plain import Part
 from consensus_opt.transports.tensors import start_copy_to_device
 
 _DECAY = 0.9

@@ -18,7 +18,7 @@ from consensus_opt import (
     quantized_gradients,
     streaming,
 )
-from consensus_opt.quantized._reference import Reference
+from consensus_opt.gradient_sync.reference import Reference
 from consensus_opt.rounds import reference
 from consensus_opt.topology import Ring
 from tests.support.problems import loss_of, mlp

@@ -17,10 +17,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from consensus_opt._prefix import patches
-from consensus_opt._prefix.guarantees.passes import Passes
-from consensus_opt._prefix.options import Options
-from consensus_opt.quantized._hook import _CONNECTIONS
+from consensus_opt.gradient_sync.hook import _CONNECTIONS
+from consensus_opt.prefix import patches
+from consensus_opt.prefix.guarantees.passes import Passes
+from consensus_opt.prefix.options import Options
 from tests.differential.habits.frameworks import FRAMEWORKS
 from tests.differential.habits.libraries import LIBRARIES, own_group
 from tests.differential.habits.loop import Loop

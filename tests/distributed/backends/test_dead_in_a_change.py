@@ -11,9 +11,9 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer, PeerError, local_sgd, quantized_gradients
-from consensus_opt._prefix import patches
 from consensus_opt.backends import stores
 from consensus_opt.patching import wrap
+from consensus_opt.prefix import patches
 from consensus_opt.rounds.keeper import Keeper
 from tests.distributed.backends.test_dead_ranks import fail
 from tests.prefix.test_local_steps import adam, network, options, train

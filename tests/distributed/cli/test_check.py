@@ -16,8 +16,9 @@ from benchmarks import network
 from benchmarks.common import launchers
 from consensus_opt.backends.launch_order import Versions, fault_of
 from consensus_opt.backends.stores import to_listen_on
-from consensus_opt.cli import main, meeting, units
+from consensus_opt.cli import main, units
 from consensus_opt.cli.check import Findings, Rank
+from consensus_opt.verify import meeting
 from tests.benchmarks.test_network import as_root  # noqa: F401
 
 PATIENT = "--timeout=150"  # on a busy machine ranks start far apart
@@ -50,7 +51,7 @@ sys.exit(main(["check", "--engine=mpi", "{PATIENT}"]))
 LISTENING = """
 import psutil
 from consensus_opt.backends.launcher import place
-from consensus_opt.cli.meeting import Rendezvous
+from consensus_opt.verify.meeting import Rendezvous
 
 rendezvous = Rendezvous(place(), "torch", 150)
 transport = rendezvous.connect()

@@ -19,9 +19,9 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 from consensus_opt import ConsensusOptimizer, Method, local_sgd, quantized_gradients
+from consensus_opt.gradient_sync import buckets as gradient_buckets
+from consensus_opt.gradient_sync.reference import Reference
 from consensus_opt.integrations import fsdp
-from consensus_opt.quantized import _buckets as gradient_buckets
-from consensus_opt.quantized._reference import Reference
 from tests.distributed.integrations.test_fsdp import groups_of, loss, mesh_of_four, sharded, train
 from tests.support.harness import run_ranks
 from tests.support.launchers import Checks, run_checks

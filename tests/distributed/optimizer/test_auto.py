@@ -15,8 +15,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer, auto, checkpoint
-from consensus_opt._auto import climb, survey
-from consensus_opt._auto.ladder import Link
+from consensus_opt.autotune import climb, survey
+from consensus_opt.autotune.ladder import Link
 from consensus_opt.integrations import fsdp
 from consensus_opt.rounds.step_timer import Lap, Stopwatch
 from tests.prefix.auto_applications import loss_of, network

@@ -14,8 +14,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer
-from consensus_opt._prefix import patches
-from consensus_opt._prefix.options import read_method
+from consensus_opt.prefix import patches
+from consensus_opt.prefix.options import read_method
 from tests.distributed.backends.test_dead_in_a_change import host_store_on_rank_0
 from tests.prefix.test_local_steps import adam, are_equal, network, options, state_of, train
 from tests.support.harness import run_ranks

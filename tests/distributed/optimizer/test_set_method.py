@@ -27,7 +27,7 @@ from consensus_opt import (
     local_sgd,
     quantized_gradients,
 )
-from consensus_opt.rounds.monitoring import _data_skew
+from consensus_opt.rounds.monitoring import data_skew
 from consensus_opt.topology import FromGraph
 from tests.support.launchers import Checks
 from tests.support.leftovers import assert_twenty_changes_leave_nothing
@@ -132,7 +132,7 @@ def twenty_changes_leave_no_threads_groups_or_hooks(rank: int) -> None:
 @CHECKS.add
 def a_change_frees_the_tensors_of_the_old_method(rank: int) -> None:
     def held() -> int:
-        _data_skew._projection.cache_clear()  # a small table, which all methods share
+        data_skew._projection.cache_clear()  # a small table, which all methods share
         found = (each for each in gc.get_objects() if type(each) in (torch.Tensor, nn.Parameter))
         storages = (each.untyped_storage() for each in found)
         return sum({each.data_ptr(): each.nbytes() for each in storages}.values())

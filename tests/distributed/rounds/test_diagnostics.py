@@ -26,7 +26,7 @@ from consensus_opt import (
 )
 from consensus_opt.integrations.ddp import local_gradients
 from consensus_opt.integrations.torch_distributed import TorchTransport
-from consensus_opt.rounds._agreement.handshake import Header
+from consensus_opt.rounds.agreement.handshake import Header
 from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
 from consensus_opt.transports import HierarchicalTransport, SoloTransport
 from tests.support.harness import run_ranks

@@ -14,9 +14,9 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer, checkpoint
-from consensus_opt._prefix import job, patches
-from consensus_opt._prefix.options import read_method
-from consensus_opt.rounds._agreement.handshake import Header
+from consensus_opt.prefix import job, patches
+from consensus_opt.prefix.options import read_method
+from consensus_opt.rounds.agreement.handshake import Header
 from consensus_opt.rounds.streaming import meter
 from tests.support.harness import run_ranks
 from tests.support.wire import Wire

@@ -19,9 +19,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.common import launchers
 from consensus_opt import ConsensusOptimizer, local_sgd
-from consensus_opt._prefix import patches
 from consensus_opt.integrations import fsdp
 from consensus_opt.integrations.torch_distributed import TorchTransport
+from consensus_opt.prefix import patches
 from consensus_opt.transports import HierarchicalTransport
 from tests.prefix.test_local_steps import options
 from tests.support.harness import run_ranks

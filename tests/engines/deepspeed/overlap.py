@@ -17,7 +17,7 @@ from deepspeed.runtime.zero.stage_1_and_2 import DeepSpeedZeroOptimizer
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from consensus_opt.integrations.deepspeed import _gradients, initialize
+from consensus_opt.integrations.deepspeed import gradients, initialize
 from tests.engines.deepspeed.quantized import (
     PAIRS,
     assert_equal_on_all_ranks,
@@ -30,7 +30,7 @@ from tests.support.launchers import Checks
 
 CHECKS = Checks()
 LAYERS, WIDTH, LR = range(16), 10, 0.1
-SMALL_BUCKETS = mock.patch.object(_gradients, "BUCKET_VALUES", WIDTH * WIDTH + WIDTH)
+SMALL_BUCKETS = mock.patch.object(gradients, "BUCKET_VALUES", WIDTH * WIDTH + WIDTH)
 """A bucket has one layer, so each rank has more of them than can be in flight."""
 EIGHT_BITS = PAIRS | {"bits": 8}
 IN_FP32 = {"data_types": {"grad_accum_dtype": "fp32"}}
@@ -234,7 +234,7 @@ def quantized_blocks_where_zero_cannot_overlap(folder: Path) -> None:
     backward(engine, 2, *twice)
     assert_holds(engine, exact)
     for stage, name in freeing([(3, "_PARTITIONS"), (2, "_EPILOGUE"), (1, "_BELOW_STAGE_3")]):
-        with logged() as lines, mock.patch.object(_gradients, name, "gone"):
+        with logged() as lines, mock.patch.object(gradients, name, "gone"):
             assert train(blocking := make(stage), 3)[-1][0] == 0
         train(engine := make(stage), 3)
         assert torch.equal(weights(blocking), weights(engine))

@@ -17,10 +17,11 @@ from deepspeed.moe.layer import MoE
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from consensus_opt.integrations.deepspeed import _gradients, consensus_of, initialize
-from consensus_opt.integrations.deepspeed._slices import find_slices
-from consensus_opt.quantized import _buckets as gradient_buckets
-from consensus_opt.quantized._reference import Reference
+from consensus_opt.gradient_sync import buckets as gradient_buckets
+from consensus_opt.gradient_sync.reference import Reference
+from consensus_opt.integrations.deepspeed import consensus_of, initialize
+from consensus_opt.integrations.deepspeed import gradients as _gradients
+from consensus_opt.integrations.deepspeed.slices import find_slices
 from tests.engines.deepspeed.jobs import OFFLOAD
 from tests.engines.deepspeed.rank import config, loss_of, overflow, sgd, train, weights
 from tests.support.engines import freeing, is_lowest_deepspeed

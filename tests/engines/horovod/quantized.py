@@ -19,7 +19,7 @@ from consensus_opt import (
     quantized_gradients,
 )
 from consensus_opt.backends.gradients.averager import averager_of
-from consensus_opt.quantized._reference import Reference
+from consensus_opt.gradient_sync.reference import Reference
 from tests.engines.horovod.rank import FOUR, FOUR_OVER_MPI, hvd, on_ranks, wrap
 from tests.support import quantized as checks
 from tests.support.problems import embedding, flat, loss_of, same

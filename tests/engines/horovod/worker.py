@@ -20,7 +20,7 @@ import torch
 import consensus_opt.integrations.horovod as hvd
 from consensus_opt import ConsensusOptimizer, PeerError, gossip_sgd
 from consensus_opt.backends import failure_detection
-from consensus_opt.backends.gradients import _hooks
+from consensus_opt.backends.gradients import hooks
 from tests.engines.horovod import test_horovod  # noqa: F401 - fills TESTS
 from tests.engines.horovod.rank import FOUR, TESTS, TIMEOUT, TWO, bare, sgd
 from tests.support import streamed
@@ -80,8 +80,8 @@ def end_with_our_shutdown() -> None:
 
 
 def run(test: Callable[[], None]) -> tuple[bool, str | None]:
-    while _hooks._HOOKS:  # torch cannot free a cycle through these hooks
-        _hooks._HOOKS.popitem()[1].handle.remove()
+    while hooks._HOOKS:  # torch cannot free a cycle through these hooks
+        hooks._HOOKS.popitem()[1].handle.remove()
     gc.collect()  # the process groups of earlier optimizers have threads that poll
     try:
         return True, test()

@@ -17,10 +17,10 @@ from benchmarks.common.shapes import values
 from benchmarks.real_size import report
 from benchmarks.step_cost.models import MODELS
 from consensus_opt import Method, controlled_streaming, quantized_gradients
-from consensus_opt._prefix.options import read_method
 from consensus_opt.cli import main, units
 from consensus_opt.cli.advice import advise
 from consensus_opt.cli.cluster import Cluster
+from consensus_opt.prefix.options import read_method
 
 PARAMS = 10**8
 ZERO = {"engine": "deepspeed", "is_sharded": True}

@@ -17,7 +17,7 @@ from benchmarks.simulated_gpu.cluster import Cluster
 from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
 from benchmarks.simulated_gpu.streams import Graph
 from consensus_opt import Method, quantized_gradients
-from consensus_opt.quantized import _stages
+from consensus_opt.gradient_sync import stages
 from consensus_opt.rounds import step_timer
 from consensus_opt.transports import Transport
 from tests.support.harness import run_ranks
@@ -115,7 +115,7 @@ def quantized(engine: Any) -> Callable[[Cluster], object]:
 NOT_KEPT = patch.object(Transport, "keep_for_replays", lambda *_: None)
 UNAWARE = patch.object(torch.cuda, "is_current_stream_capturing", lambda: False)
 TIMED = patch.object(step_timer, "is_capturing", lambda _: False)
-NOT_JOINED = patch.object(_stages, "_wait_for", lambda *_: None)
+NOT_JOINED = patch.object(stages, "_wait_for", lambda *_: None)
 SOUND = nullcontext()
 CASES: dict[str, dict[str, tuple[Any, Callable[[Cluster], object], str]]] = {
     "like_nccl": {

@@ -23,14 +23,14 @@ import torch.distributed as dist
 from benchmarks.simulated_gpu.device import KERNELS
 from consensus_opt import ConsensusOptimizer, StackedTransport
 from consensus_opt.backends.torch_distributed import TorchTransport
+from consensus_opt.compression.parameters import fused, self_check
+from consensus_opt.compression.parameters.blocks import Blocks
+from consensus_opt.compression.parameters.one_bit import OneBit
+from consensus_opt.compression.parameters.operations import MeanFactors, Operations
+from consensus_opt.compression.parameters.plain import Part
+from consensus_opt.compression.parameters.sample import Sample
+from consensus_opt.compression.parameters.signs import BLOCK, BLOCK_BYTES
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.compressors import fused, self_check
-from consensus_opt.transports.compressors.blocks import Blocks
-from consensus_opt.transports.compressors.one_bit import OneBit
-from consensus_opt.transports.compressors.operations import MeanFactors, Operations
-from consensus_opt.transports.compressors.plain import Part
-from consensus_opt.transports.compressors.sample import Sample
-from consensus_opt.transports.compressors.signs import BLOCK, BLOCK_BYTES
 from consensus_opt.transports.transport import SoloTransport
 from tests.support import one_bit
 from tests.support.harness import run_ranks
@@ -139,7 +139,7 @@ def compile_kernels(_: int, folder: Path, cache: Path) -> dict[tuple[str, int], 
     from triton.backends.compiler import GPUTarget
     from triton.runtime.jit import mangle_type
 
-    from consensus_opt.transports.compressors import kernels
+    from consensus_opt.compression.parameters import kernels
 
     calls: dict[str, dict[str, Any]] = {}
     fused.launch = lambda name, _, given, __: calls.update({name: given | {"ROWS": fused.ROWS}})

@@ -17,13 +17,13 @@ from torch import Tensor, nn
 from benchmarks.simulated_gpu.cluster import Cluster, Steps, time_host_messages, train
 from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
 from consensus_opt import ConsensusOptimizer, Method, controlled_streaming, dppf
-from consensus_opt._prefix.guarantees.norms import NORMS
-from consensus_opt._prefix.guarantees.supervisor import Supervisor
-from consensus_opt._prefix.job import PrefixedJob
-from consensus_opt._prefix.options import Options
-from consensus_opt.backends._route import Route
+from consensus_opt.backends.route import Route
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.patching import patched
+from consensus_opt.prefix.guarantees.norms import NORMS
+from consensus_opt.prefix.guarantees.supervisor import Supervisor
+from consensus_opt.prefix.job import PrefixedJob
+from consensus_opt.prefix.options import Options
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports import Transport
 from tests.support.harness import run_ranks

@@ -11,10 +11,10 @@ from benchmarks.common.shapes import resnet50, values
 from benchmarks.simulated_gpu.cluster import Cluster, Steps, model_and_optimizer, train
 from benchmarks.simulated_gpu.device import LAUNCH_SECONDS, SimulatedGPU
 from consensus_opt.backends.gradients.buckets import Bucket, fill
-from consensus_opt.quantized._checksums import Checksums
-from consensus_opt.quantized._comparison import INTERVAL, Comparison
-from consensus_opt.quantized._exchange import Exchange
-from consensus_opt.quantized._layout import Gradient, bucket_values
+from consensus_opt.gradient_sync.checksums import Checksums
+from consensus_opt.gradient_sync.comparison import INTERVAL, Comparison
+from consensus_opt.gradient_sync.exchange import Exchange
+from consensus_opt.gradient_sync.layout import Gradient, bucket_values
 from consensus_opt.rounds.monitoring.run_log import RunLog
 from consensus_opt.transports import SoloTransport
 from tests.support.harness import run_ranks

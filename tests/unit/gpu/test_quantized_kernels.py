@@ -15,13 +15,12 @@ import torch
 from torch import Tensor
 
 from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
-from consensus_opt.quantized import _fused as fused
-from consensus_opt.quantized import _self_check as self_check
-from consensus_opt.quantized._codec import BLOCK, Codec, row_bytes
-from consensus_opt.quantized._columns import Run
-from consensus_opt.quantized._fused import FusedCodec
-from consensus_opt.quantized._self_check import codec_for
-from consensus_opt.transports.compressors.blocks import ADDRESSABLE
+from consensus_opt.compression.gradients import fused, self_check
+from consensus_opt.compression.gradients.codec import BLOCK, Codec, row_bytes
+from consensus_opt.compression.gradients.columns import Run
+from consensus_opt.compression.gradients.fused import FusedCodec
+from consensus_opt.compression.gradients.self_check import codec_for
+from consensus_opt.compression.parameters.blocks import ADDRESSABLE
 from tests.support.harness import run_ranks
 from tests.unit.gpu.test_kernels import CPU, TRITON, needs_triton, use_triton
 
@@ -141,7 +140,7 @@ def interpret(_: int, folder: Path, scratch: Path) -> None:
     for dtype, senders in zip(ADDRESSABLE, (3, 2, 1), strict=True):
         compare(4, MATRICES, dtype, senders, shifted=True)
     compare(2, MATRICES, torch.float32, 3, shifted=True)
-    from consensus_opt.quantized import _kernels as kernels
+    from consensus_opt.compression.gradients import kernels
 
     kernels.ROUNDER = 0.0  # as if a compiler had simplified the rounding away
     assert self_check._difference(CPU) == "message"
@@ -160,7 +159,7 @@ def compile_kernels(_: int, folder: Path, cache: Path) -> list[tuple[str, int, s
     from triton.backends.compiler import GPUTarget
     from triton.runtime.jit import create_function_from_signature
 
-    from consensus_opt.quantized import _kernels as kernels
+    from consensus_opt.compression.gradients import kernels
 
     target, variants = GPUTarget("cuda", 80, 32), set[tuple[str, int, Any]]()
     backend = triton.compiler.make_backend(target)

@@ -20,8 +20,8 @@ from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
 from benchmarks.simulated_gpu.streams import Stream
 from consensus_opt import controlled_streaming, local_sgd, quantized_gradients
 from consensus_opt.backends.torch_distributed import Works
-from consensus_opt.quantized import _stages
-from consensus_opt.quantized._layout import Gradient
+from consensus_opt.gradient_sync import stages
+from consensus_opt.gradient_sync.layout import Gradient
 from tests.support.harness import run_ranks
 from tests.support.shared_jobs import selected
 from tests.support.simulated_engines import DDP, FSDP, ZeRO2, ZeRO3
@@ -112,10 +112,10 @@ def buckets_do_not_wait_for_zero(engine: Any, cluster: Cluster) -> None:
 
 
 def the_exchange_does_not_wait_for_fsdp(cluster: Cluster) -> None:
-    def run(stage: Any, work: Any, device: Any, _: Any, real: Any = _stages._Stage.run) -> Any:
+    def run(stage: Any, work: Any, device: Any, _: Any, real: Any = stages._Stage.run) -> Any:
         return real(stage, work, device, cluster.gpu.compute_stream.record_event())
 
-    with patch.object(_stages._Stage, "run", run):
+    with patch.object(stages._Stage, "run", run):
         trains(FSDP, "quantized", None, cluster)
 
 
@@ -135,9 +135,9 @@ FAULTS: dict[str, tuple[Callable[[Cluster], None], str]] = {
     "blocking, dropped by its work": (another_stream_waits_for_nccl, "is freed early"),
     "a new block": (a_new_block_is_used_too_soon, "the script"),
     "quantized, ZeRO": (zero_does_not_wait_for_the_exchange, "consensus_optimizer.py"),
-    "buckets, ZeRO 2": (partial(buckets_do_not_wait_for_zero, ZeRO2), "_gradients.py"),
+    "buckets, ZeRO 2": (partial(buckets_do_not_wait_for_zero, ZeRO2), "gradients.py"),
     "buckets, ZeRO 3": (partial(buckets_do_not_wait_for_zero, ZeRO3), "buckets.py"),
-    "quantized, FSDP": (the_exchange_does_not_wait_for_fsdp, "_fused.py"),
+    "quantized, FSDP": (the_exchange_does_not_wait_for_fsdp, "fused.py"),
     "streamed, FSDP": (partial(trains, GathersEarly, "streamed", None), "the script"),
     "blocking, FSDP": (partial(trains, GathersEarly, "blocking", None), "the script"),
 }

@@ -19,7 +19,7 @@ from consensus_opt import (
     local_sgd,
     streaming,
 )
-from consensus_opt.transports.compressors import signs
+from consensus_opt.compression.parameters import signs
 from tests.support.noise import ADAM, SGD, Run
 
 

@@ -11,11 +11,11 @@ import torch
 from torch import nn
 
 from consensus_opt import ConsensusOptimizer, RoundRecord, StackedTransport, controlled_streaming
-from consensus_opt._prefix.options import read_method
 from consensus_opt.integrations.from_json import method_from_json
-from consensus_opt.methods._link import Link, LinkSample, RoundTimes
+from consensus_opt.methods.link import Link, LinkSample, RoundTimes
 from consensus_opt.methods.steering import Steering
 from consensus_opt.methods.steering_state import Reading, SteeringState
+from consensus_opt.prefix.options import read_method
 
 PARTS, WHOLE, STEP = 256, 1e6, 0.2
 """The parts of a model, its bytes in one bit, and the seconds of a step."""

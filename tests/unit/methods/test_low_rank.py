@@ -11,9 +11,9 @@ import pytest
 import torch
 
 from consensus_opt import controlled_streaming, local_sgd, streaming
+from consensus_opt.compression.parameters import factors as _factors
 from consensus_opt.integrations.from_json import method_from_json
-from consensus_opt.rounds import _low_rank_reference as reference
-from consensus_opt.transports.compressors import _factors
+from consensus_opt.rounds import low_rank_reference as reference
 from tests.support.low_rank import SHAPES, Run, gradient, low_rank
 
 ADAM = partial(torch.optim.Adam, lr=0.01)

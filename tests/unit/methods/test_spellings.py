@@ -16,7 +16,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import consensus_opt as co
-from consensus_opt._prefix.options import read_method
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.integrations.from_json import RECIPES, as_method, method_from_json
 from consensus_opt.methods.description.calls import as_call, keys_of
@@ -24,6 +23,7 @@ from consensus_opt.methods.description.reading import rebuild
 from consensus_opt.methods.description.validation import COMPONENTS
 from consensus_opt.methods.description.writing import are_same, describe
 from consensus_opt.methods.schedules import Annealed, Constant, CosineUp, Linear, LrPower
+from consensus_opt.prefix.options import read_method
 from consensus_opt.topology import FromGraph, FromMatrix
 from tests.support.harness import error_of
 from tests.support.thoroughness import examples
@@ -258,7 +258,7 @@ def test_an_outer_optimizer_takes_its_own_defaults_back(name: str) -> None:
 def test_pydantic_is_imported_only_when_a_description_is_read() -> None:
     error = error_of(
         "import sys; sys.modules['pydantic'] = None\n"
-        "import consensus_opt._prefix.options as options\n"
+        "import consensus_opt.prefix.options as options\n"
         "options.Options.parse('replica-size=auto')\n"
         "try: options.read_method('auto')\n"
         "except ImportError: raise ValueError('only now')"

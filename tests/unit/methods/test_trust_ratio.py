@@ -9,8 +9,8 @@ import pytest
 import torch
 from torch import Tensor, optim
 
-from consensus_opt._advice import UNDER_PREFIX
-from consensus_opt.rounds.extensions._trust_ratio import TrustRatio
+from consensus_opt.advice import UNDER_PREFIX
+from consensus_opt.rounds.extensions.trust_ratio import TrustRatio
 
 Scale = Callable[[Tensor, Tensor], Any]
 

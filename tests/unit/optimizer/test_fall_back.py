@@ -23,7 +23,7 @@ from consensus_opt import (
     streaming,
 )
 from consensus_opt.methods.parts import Parts
-from consensus_opt.rounds.monitoring._data_skew import WIDTH, DataSkew
+from consensus_opt.rounds.monitoring.data_skew import WIDTH, DataSkew
 from consensus_opt.simulation import Simulation
 from tests.support.noise import ADAM, SGD, Run
 from tests.unit.methods.test_trust_ratio import Scaled, ratio

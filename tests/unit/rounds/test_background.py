@@ -21,8 +21,8 @@ from consensus_opt import (
     local_sgd,
     quadratic_sync,
 )
+from consensus_opt.compression.parameters.codecs import BLOCK, decode, encode
 from consensus_opt.transports import Pending
-from consensus_opt.transports.compressors.codecs import BLOCK, decode, encode
 from tests.support.problems import random_rows, same, stacked
 
 N, WIDTH = 4, 600

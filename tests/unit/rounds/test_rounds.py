@@ -21,10 +21,11 @@ from consensus_opt import (
     local_sgd,
     streaming,
 )
+from consensus_opt.compression.checksums import checksum
 from consensus_opt.methods.schedules import Constant
 from consensus_opt.rounds import finite, reference
 from consensus_opt.transports import SoloTransport
-from consensus_opt.transports.tensors import checksum, searched_views
+from consensus_opt.transports.tensors import searched_views
 from tests.support.as_named import as_named
 from tests.support.problems import random_rows, same, stacked
 

@@ -1,0 +1,109 @@
+"""The gradient route: the one object of an optimizer that decides which ranks average gradients.
+
+``gradient_sync/routes/__init__.py`` chooses the route for an engine, and says where each one is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor
+
+from consensus_opt.transports.tensors import local
+from consensus_opt.transports.transport import Transport
+
+if TYPE_CHECKING:
+    from consensus_opt.backends.ddp_watch import DDPWatch
+
+
+class Route:
+    """Averages gradients inside a worker, or across workers through an ``Exchange``.
+
+    An exchange of 32 bits makes the latter an exact all-reduce over all ranks. Each setting undoes
+    the one before it. Setting a route sends no message, because one rank may load a checkpoint
+    before the others do; :meth:`settle` is the collective part.
+
+    This class itself serves workers that have nothing to set: stacked and elastic ones.
+
+    Attributes:
+        transport: Reaches the other workers.
+        watch: Finds the DistributedDataParallel around the parameters, if there may be one.
+        averages_whole_model: Whether the plain library also averages the gradients of a model's
+            parameters that the optimizer does not hold.
+    """
+
+    watch: DDPWatch | None = None
+    averages_whole_model = False
+
+    def __init__(self, transport: Transport) -> None:
+        self.transport = transport
+
+    # ------------------------------------------------------------------ the settings
+
+    def within_worker(self) -> None:
+        """From now on, average gradients only over the ranks of this worker."""
+
+    def across_workers(self, exchange: Any) -> None:
+        """From now on, let this exchange average the gradients before the script sees them."""
+
+    def check_within_worker(self) -> None:
+        """Raise if a running job cannot change to that setting; it changes nothing."""
+
+    def check_across_workers(self) -> None:
+        """Raise if a running job cannot change to that setting; it changes nothing."""
+
+    def layout(self) -> dict[str, object]:
+        """Describe what has to be equal in all workers before they can share an exchange."""
+        return {}
+
+    def broadcasts_buffers(self) -> bool | None:
+        """Tell whether the script has asked for rank 0's buffers; None if its library cannot."""
+        return None
+
+    def obstacle(self) -> str:
+        """Return why the workers cannot go on with local steps; all ranks get the same answer."""
+        return ""
+
+    def settle(self) -> None:
+        """Open the connections that the setting needs, and close the others; collective."""
+
+    # ------------------------------------------------------------------ around a step
+
+    def no_sync(self) -> AbstractContextManager[Any]:
+        """Return a block for backward passes that only accumulate, where there is no DDP."""
+        return nullcontext()
+
+    def gradients(self, parameters: Iterable[Tensor]) -> list[Tensor]:
+        """Return the values from which this rank would compute the update of these parameters."""
+        found = (local(grad) for each in parameters if (grad := each.grad) is not None)
+        return [each._values() if each.is_sparse else each for each in found]
+
+    def after_clearing(self) -> None:
+        """Take note that those values may have been set to zero, because they were not finite."""
+
+    def skip_update(self) -> bool:
+        """Let the engine treat the coming step as an overflow; False if the caller has to skip."""
+        return False
+
+    def mark_rank_local(self) -> None:
+        """Tell the inventory which parameters this route leaves to each rank."""
+
+    def before_step(self) -> None:
+        """Do what precedes ``step()``."""
+
+    def before_update(self) -> None:
+        """Average across workers the gradients that no backward pass has completed."""
+
+    def after_step(self, spare_steps: Callable[[], int]) -> None:
+        """Take note of a local step; ``spare_steps`` tells how many follow before a round."""
+
+    def end_first_step(self) -> bool:
+        """End the first step after a change to ``across_workers``.
+
+        Returns:
+            Whether its gradients took the new route. They did not if the script changed the method
+            between the backward pass and the step. All ranks get the same answer.
+        """
+        return True

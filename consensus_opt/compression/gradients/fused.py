@@ -1,0 +1,170 @@
+"""The quantizer of gradients in fused kernels: one launch to encode, to average or to decode.
+
+Before encoding, two more launches find the exponents of the columns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from importlib import import_module
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from consensus_opt.compression.gradients.codec import BLOCK, Codec, mean_factors
+from consensus_opt.compression.gradients.columns import ceil_div
+from consensus_opt.compression.gradients.tables import Table
+from consensus_opt.compression.parameters.blocks import ADDRESSABLE
+from consensus_opt.compression.parameters.fused import OPTIONS
+
+ROWS = 16
+"""The number of blocks in the tile of a Triton program; each of its 128 threads has 8 values."""
+
+
+class _GradientEntry(NamedTuple):
+    """A gradient with columns, as the kernel ``find_exponents`` reads it."""
+
+    origin: int
+    size: int
+    columns: int
+    top: int  # the index of its top among the exponents; those of its columns follow
+
+
+class _RunEntry(NamedTuple):
+    """A run, as the other kernels read it; ``kernels.py`` has a constant for each field."""
+
+    start: int
+    length: int
+    residual: int  # its first row in the residual
+    header: int  # the row of a message at which its header begins
+    codes: int  # the row at which its blocks begin
+    columns: int  # those of its gradient, without the gap
+    column: int  # that of its first value
+    top: int  # the index of its gradient's top among the exponents
+    gap: int
+
+
+class FusedCodec(Codec):
+    """Launches ``kernels.py``; other dtypes and layouts fall back to the plain operations.
+
+    The results are bitwise identical to those of the plain operations. The exceptions are the
+    payload of a decoded NaN, and ``sums``, which are added in no fixed order. Unless ``sums`` are
+    in fp64, they take two more launches.
+    """
+
+    def __init__(
+        self,
+        bits: int,
+        runs: Sequence[tuple[int, ...]],
+        device: torch.device,
+        column_scales: bool = False,
+    ) -> None:
+        super().__init__(bits, runs, device, column_scales)
+        self._runs = _TileTable(device)
+        self._gradients = _TileTable(device)
+        self._exponents = 0  # the number of tops and columns in all gradients
+        ends = (max(run.stop, run.origin + run.size) for run in self.runs)
+        self._stop = max(ends, default=0)
+        self._fill_tables()
+        self._no_sums = torch.empty(0, dtype=torch.float64, device=device)
+
+    def _fill_tables(self) -> None:
+        tops: dict[int, int] = {}  # by the gradient's origin
+        residual_row = 0
+        header_row = 0
+        for run in self.runs:
+            if run.columns and run.origin not in tops:
+                tops[run.origin] = self._exponents
+                self._exponents += 1 + run.columns
+                tiles = ceil_div(run.columns, BLOCK) * ceil_div(run.size, run.columns * ROWS)
+                gradient = _GradientEntry(run.origin, run.size, run.columns, tops[run.origin])
+                self._gradients.add(tiles, gradient)
+            entry = _RunEntry(
+                start=run.start,
+                length=run.length,
+                residual=residual_row,
+                header=header_row,
+                codes=header_row + run.sent_header_rows(self.bits, self.column_scales),
+                columns=run.columns - run.gap,
+                column=(run.start - run.origin) % max(run.columns, 1),
+                top=tops.get(run.origin, 0),
+                gap=run.gap,
+            )
+            self._runs.add(ceil_div(run.blocks, ROWS), entry)
+            residual_row += run.blocks
+            header_row = entry.codes + run.blocks
+
+    def encode(
+        self, flat: Tensor, residual: Tensor, message: Tensor, sums: Tensor | None = None
+    ) -> None:
+        if not self._can_address(flat):
+            super().encode(flat, residual, message, sums)
+        elif sums is None or (sums.dtype == torch.float64 and sums.is_contiguous()):
+            count = self._exponents if self.column_scales or sums is not None else 0
+            inputs = _gradients(flat) | {"exponents": flat.new_zeros(count, dtype=torch.int32)}
+            if count:
+                self._gradients.launch("find_exponents", inputs)
+            else:
+                self._gradients.on_device()  # a CUDA graph will need it, and cannot make it
+            sums = self._no_sums if sums is None else sums
+            outputs = {"residual": residual, "message": message, "sums": sums}
+            self._launch("encode", **inputs, **outputs, count=len(sums))
+        else:  # in fp32, the share of one tile would be lost in a large sum
+            in_fp64 = sums.new_zeros(2, dtype=torch.float64)
+            self.encode(flat, residual, message, in_fp64)
+            sums.add_(in_fp64)
+
+    def average(self, received: Tensor, residual: Tensor, message: Tensor) -> None:
+        self._launch("average", **_messages(received), residual=residual, message=message)
+
+    def decode(self, received: Tensor, flat: Tensor) -> None:
+        if self._can_address(flat):
+            self._launch("decode", **_messages(received), **_gradients(flat))
+            torch.autograd.graph.increment_version(flat)  # as an operation in place does
+        else:
+            super().decode(received, flat)
+
+    def _can_address(self, flat: Tensor) -> bool:
+        return flat.dtype in ADDRESSABLE and flat.stride() == (1,) and len(flat) >= self._stop
+
+    def _launch(self, name: str, **arguments: Any) -> None:
+        self._runs.launch(name, arguments | {"shifted": int(self.column_scales), "BITS": self.bits})
+
+
+class _TileTable(Table):
+    """A table on the device, in which each program of a kernel looks up its run or its gradient.
+
+    A program works on one tile, and each entry begins with the number of its first tile.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self.entries: list[tuple[int, ...]] = []
+        self._tiles = 0
+        super().__init__(self.entries, device)
+
+    def add(self, tiles: int, fields: _RunEntry | _GradientEntry) -> None:
+        self.entries.append((self._tiles, *fields))
+        self._tiles += tiles
+
+    def launch(self, name: str, arguments: dict[str, Any]) -> None:
+        if self._tiles:
+            table = {"table": self.on_device(), "runs": len(self.entries)}
+            launch(name, self._tiles, table | arguments)
+
+
+def launch(name: str, programs: int, arguments: dict[str, Any]) -> None:
+    """Run a kernel on the table's device, on its current stream."""
+    kernel = getattr(import_module(f"{__package__}.kernels"), name)  # it imports Triton
+    with torch.cuda.device_of(arguments["table"]):  # type: ignore[no-untyped-call]
+        kernel[(programs,)](**arguments, ROWS=ROWS, **OPTIONS)
+
+
+def _gradients(flat: Tensor) -> dict[str, Any]:
+    return {"flat": flat.view(torch.int16), "kind": ADDRESSABLE.index(flat.dtype)}
+
+
+def _messages(received: Tensor) -> dict[str, Any]:
+    before, after = mean_factors(len(received))
+    layout = {"received": received, "senders": len(received), "stride": received.stride(0)}
+    return layout | {"before": before, "after": after}

@@ -1,0 +1,203 @@
+"""Hands gradients to an exchange where there is no DDP: under Horovod, MPI, FSDP and DeepSpeed.
+
+A bucket starts in the post-accumulate-grad hook of its last parameter, and the end of the backward
+pass waits for all buckets. Under Horovod and MPI the ranks negotiate, in the ``GradientAverager``.
+The ranks of FSDP and DeepSpeed run the same passes, so there the ``HookedAverager`` suffices.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor
+
+from consensus_opt.backends.gradients.autograd import after_backward, is_in_backward
+from consensus_opt.backends.gradients.buckets import Bucket, fill
+from consensus_opt.backends.gradients.settings import Reduction
+from consensus_opt.gradient_sync.comparison import Comparison
+from consensus_opt.gradient_sync.exchange import Exchange
+from consensus_opt.gradient_sync.layout import BUCKET_VALUES, Gradient, bucket_values
+from consensus_opt.patching import WeakHook
+from consensus_opt.transports import Pending, Transport
+from consensus_opt.transports.tensors import local
+
+Named: TypeAlias = Mapping[str, Tensor]
+Shapes: TypeAlias = Mapping[str, torch.Size]
+
+
+def divide(tensors: Named) -> Iterator[list[str]]:
+    """Divide the tensors into buckets, and yield the names in each. Empty shards are left out."""
+    total = sum(each.numel() for each in tensors.values())
+    most = min(BUCKET_VALUES, bucket_values(total))
+    nonempty = {name: each for name, each in tensors.items() if each.numel()}
+    return fill(nonempty, most_bytes=8 * most, most_values=most)
+
+
+def start_bucket(exchange: Exchange, gradients: Named, shapes: Shapes | None = None) -> Bucket:
+    """Copy gradients into a bucket in row-major order, and start to average it.
+
+    For a gradient that is a flat slice of a parameter, as under ZeRO, ``shapes`` has the shape of
+    the whole parameter, from which its columns follow.
+    """
+    described = []
+    for name, each in gradients.items():
+        whole = torch.empty((shapes or {}).get(name, each.shape), device="meta")
+        described.append(Gradient.of(name, whole, each.numel()))
+    bucket = Bucket([each.contiguous() for each in gradients.values()])
+    bucket.start([*gradients.values()], lambda flat, _: [exchange.start(flat, described)])
+    return bucket
+
+
+def _exchange(
+    exchange: Exchange, names: Sequence[str], flat: Tensor, views: Sequence[Tensor]
+) -> list[Pending]:
+    gradients = list(map(Gradient.of, names, views))
+    pending = exchange.start(flat, gradients)
+    return [pending]
+
+
+def _compare(exchange: Exchange, comparison: Comparison, named: Named, has_data: bool) -> Pending:
+    """Compare parameters by name, because the ranks' optimizers may list them in any order."""
+    exchange.checker.names |= {id(p): name for name, p in named.items()}
+    return comparison.start([named[name] for name in sorted(named)], has_data)
+
+
+def reduction_of(exchange: Exchange) -> Reduction:
+    """Return what lets a ``GradientAverager`` send its buckets through an exchange."""
+    compare = partial(_compare, exchange, Comparison(exchange))
+    return Reduction(partial(_exchange, exchange), bucket_values, compare, exchange.waiting)
+
+
+class HookedAverager:
+    """Averages the gradients of these parameters in each backward pass, until :meth:`remove`.
+
+    Attributes:
+        has_run: Whether it has finished a pass.
+    """
+
+    def __init__(self, parameters: Iterable[Any], exchange: Exchange, transport: Transport) -> None:
+        self._exchange = exchange
+        self._transport = transport
+        self._comparison = Comparison(exchange)
+        self._parameters = {str(i): p for i, p in enumerate(parameters) if p.is_floating_point()}
+        self._names = {id(p): name for name, p in self._parameters.items()}
+        self._order = list(reversed(self._parameters))
+        self._arrived: dict[str, int] = {}  # each gradient of this pass, with its position
+        self._repeated: set[str] = set()  # gradients that have arrived more than once
+        self._plan: list[list[str]] = []  # the names in each bucket
+        self._started: list[Bucket] = []
+        self._streams: set[Any] = set()
+        self._undo = ExitStack()
+        self.has_run = False
+        for parameter in self._parameters.values():
+            # A frozen parameter may train later, but torch lets it take no hook while it is frozen.
+            is_trained = parameter.requires_grad
+            parameter.requires_grad_()
+            handle = parameter.register_post_accumulate_grad_hook(WeakHook(self._arrive))
+            self._undo.callback(handle.remove)
+            parameter.requires_grad_(is_trained)
+
+    def remove(self) -> None:
+        """Remove the hooks, and undo whatever a subclass has changed in its engine."""
+        self._undo.close()
+
+    def _may_still_change(self, parameter: Any) -> bool:
+        """Tell whether a gradient may change after its hook; its bucket then starts later."""
+        return False
+
+    @torch.no_grad()
+    def _arrive(self, parameter: Any) -> None:
+        """Start the buckets that are complete, in the order that all replicas have planned."""
+        if not self._arrived:
+            self._make_plan()
+        name = self._names[id(parameter)]
+        if name in self._arrived:
+            self._repeated.add(name)
+        self._arrived.setdefault(name, len(self._arrived))
+        if parameter.is_cuda:  # FSDP reduces on a stream of its own
+            self._streams.add(torch.cuda.current_stream(parameter.device))
+        for names in self._plan[len(self._started) :]:
+            has_all = all(each in self._arrived for each in names)
+            if not has_all or (name in names and self._may_still_change(parameter)):
+                break
+            bucket = self._start(names)
+            self._started.append(bucket)
+        if is_in_backward():
+            after_backward(self._end_pass)  # each time: a pass that raises drops its callbacks
+        elif len(self._arrived) == sum(p.requires_grad for p in self._parameters.values()):
+            self._end_pass()  # FSDP may reduce after the pass, as in a pipeline schedule
+
+    def before_update(self) -> None:
+        """Finish a reduction that ran outside of a backward pass, and skipped some parameters."""
+        self._repeated = set(self._arrived)  # the script may have changed them since
+        self._end_pass()
+
+    def _make_plan(self) -> None:
+        trained = (name for name in self._order if self._parameters[name].requires_grad)
+        self._plan = list(divide({name: local(self._parameters[name]) for name in trained}))
+
+    def _start(self, names: list[str]) -> Bucket:
+        """Start the bucket of these gradients; a missing one counts as zeros."""
+        own = self._gradients(names)
+        missing = (name for name in names if name not in own)
+        own |= {name: torch.zeros_like(local(self._parameters[name])) for name in missing}
+        return start_bucket(self._exchange, {name: own[name] for name in names})
+
+    def _gradients(self, names: Iterable[str]) -> dict[str, Tensor]:
+        found = ((name, self._parameters[name].grad) for name in names)
+        return {name: local(gradient) for name, gradient in found if gradient is not None}
+
+    def _end_pass(self) -> None:
+        if self._arrived:
+            self._finish()
+
+    @torch.no_grad()
+    def _finish(self) -> None:
+        """Send what is left, and replace each gradient by its mean."""
+        while self._streams:
+            stream = self._streams.pop()
+            torch.cuda.current_stream(stream.device).wait_stream(stream)
+        self.has_run = True
+        started = self._started
+        self._started = []
+        for names in self._plan[len(started) :]:
+            bucket = self._start(names)
+            started.append(bucket)
+        compared = self._comparison.start([*self._parameters.values()])
+        repeated = self._agree()
+        for names, bucket in zip(self._plan, started, strict=True):
+            if repeated.intersection(names):  # its copy may lack what has arrived later
+                bucket.finish()
+                bucket = self._start(names)
+            gradients = self._gradients(names)
+            bucket.finish([gradients.get(name) for name in names])
+        compared.wait()
+
+    def _agree(self) -> set[str]:
+        """Compare the replicas' passes, and return the gradients that any of them reduced twice.
+
+        A parameter that only other replicas have used gets a gradient. The next pass plans its
+        buckets in the order in which the gradients have arrived on the first replica.
+        """
+        own = [
+            [self._arrived.get(name, math.inf), p.grad is not None, name in self._repeated]
+            for name, p in self._parameters.items()
+        ]
+        self._arrived = {}
+        self._repeated = set()
+        rows = torch.tensor(own, dtype=torch.float32, device="cpu")
+        with self._exchange.waiting(next(iter(self._parameters.values())).device):
+            for level in reversed(self._transport.levels()):  # few bytes go between the nodes
+                rows = level.gather(rows.flatten())
+        positions, used, repeated = rows.view(-1, len(own), 3).unbind(2)
+        names = list(self._parameters)
+        self._order = [names[i] for i in positions[0].argsort(stable=True).tolist()]
+        for parameter, is_used in zip(self._parameters.values(), used.any(0).tolist(), strict=True):
+            if is_used and parameter.grad is None:
+                parameter.grad = torch.zeros_like(parameter)
+        return {names[i] for i in repeated.any(0).nonzero().flatten().tolist()}

@@ -1,0 +1,143 @@
+"""Hands the buckets of DistributedDataParallel to an exchange, from its communication hook."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from inspect import signature
+from typing import Any, NamedTuple
+from weakref import ref
+
+import torch
+import torch.distributed as dist
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+from consensus_opt.advice import advice
+from consensus_opt.backends.gradients.autograd import is_in_backward
+from consensus_opt.backends.gradients.buckets import fill
+from consensus_opt.gradient_sync.comparison import Comparison
+from consensus_opt.gradient_sync.exchange import Exchange
+from consensus_opt.gradient_sync.layout import Gradient
+from consensus_opt.transports import Pending
+
+_CHUNK_BYTES = 32 << 20
+"""A larger bucket is sent in chunks. DDP's usual buckets of 25 MB stay whole."""
+_CHUNK_BYTES_ALONE = 8 << 20
+"""The limit for the only rank of a node, which holds the residuals of a whole chunk."""
+
+
+def advice_on_buffers(found: Iterable[DDP]) -> str:
+    """Say how to stop the blocking broadcast that DDP makes in each step, if it makes one."""
+    if not any(each.broadcast_buffers and each.modules_buffers for each in found):
+        return ""
+    name = "forward_sync_buffers"
+    if name not in signature(DDP).parameters:  # an older release of torch
+        name = "broadcast_buffers"
+    how = advice(
+        f"write DDP(model, {name}=False)",
+        "use the application's flag, such as Trainer's --ddp_broadcast_buffers False",
+    )
+    return (
+        "DDP broadcasts the model's buffers, such as BatchNorm's statistics, between the nodes in "
+        f"each forward pass, and waits for that; to stop it, {how}."
+    )
+
+
+class _Started(NamedTuple):
+    """A bucket in flight, and the future through which DDP gets its mean."""
+
+    chunks: list[Pending]
+    future: Any
+    flat: torch.Tensor
+
+
+class BucketHook:
+    """Hands the buckets of one DDP to an exchange."""
+
+    exchange: Exchange
+
+    def __init__(self) -> None:
+        self.ddp: Any = lambda: None  # a weak reference, once it serves a DDP
+        self._started: list[_Started] = []
+        self._index = -1  # of this pass's latest bucket
+
+    def serve(self, ddp: DDP, exchange: Exchange, number: int = 0) -> None:
+        """From now on, give this exchange the buckets of its ``number``-th DDP."""
+        exchange.is_under_ddp = True
+        exchange.checker.names |= {id(p): name for name, p in ddp.module.named_parameters()}
+        if self.ddp() is not ddp or self.exchange is not exchange:
+            self._comparison = Comparison(exchange, number)
+            self._averaged: set[int] = set()  # the ids of the parameters that have been in a bucket
+        self.ddp = ref(ddp)
+        self.exchange = exchange
+        self.names = {id(p): f"{number} {i}" for i, p in enumerate(ddp._module_parameters)}
+        self._chunks: dict[tuple[int, ...], list[list[Gradient]]] = {}  # by a bucket's parameters
+
+    def average(self, bucket: Any) -> Any:
+        """Start a bucket. The last one waits for all, so that errors reach ``backward()``."""
+        flat = bucket.buffer()
+        parameters = bucket.parameters()
+        self._averaged.update(map(id, parameters))
+        ddp = self.ddp()
+        if ddp._join_config.enable and not ddp._divide_by_initial_world_size:
+            share = _share_with_data(ddp, flat.device)
+            flat.div_(share)
+        if flat.is_sparse:
+            future = allreduce_hook(ddp.process_group, bucket)
+        else:
+            future = torch.futures.Future(devices=[flat.device] if flat.is_cuda else None)
+            chunks = self._start(flat, parameters)
+            self._started.append(_Started(chunks, future, flat))
+        # In the first pass of a static graph all buckets have the index 0, and so none is the last.
+        may_be_last = bucket.is_last() or bucket.index() <= self._index
+        self._index = -1 if bucket.is_last() else bucket.index()
+        if may_be_last:
+            self._end_pass(ddp)
+        elif getattr(ddp, "skip_all_reduce_unused_params", False):
+            self._finish()
+        return future
+
+    def _end_pass(self, ddp: DDP) -> None:
+        averaged = [p for p in ddp._module_parameters if id(p) in self._averaged]
+        has_data = is_in_backward() or not ddp._join_config.enable
+        self.exchange.checker.is_in_join |= ddp._join_config.enable
+        compared = self._comparison.start(averaged, has_data)
+        self._finish()
+        compared.wait()
+
+    def _start(self, flat: torch.Tensor, parameters: list[torch.Tensor]) -> list[Pending]:
+        """Start a large bucket in chunks; in DDP's first step one bucket has all gradients.
+
+        When the buckets change, residuals are copied. Those of one chunk are then held twice, and
+        not those of the whole model. A gradient that is a chunk by itself keeps them in place.
+        """
+        key = tuple(map(id, parameters))
+        if key not in self._chunks:
+            gradients = {Gradient.of(self.names[id(p)], p): p for p in parameters}
+            most = _CHUNK_BYTES_ALONE if self.exchange.is_alone else _CHUNK_BYTES
+            self._chunks[key] = list(fill(gradients, most))
+        chunks = self._chunks[key]
+        sizes = [sum(each.size for each in chunk) for chunk in chunks]
+        started = []
+        for values, chunk in zip(torch.split(flat[: sum(sizes)], sizes), chunks, strict=True):
+            pending = self.exchange.start(values, chunk)
+            started.append(pending)
+        return started
+
+    def _finish(self) -> None:
+        """Wait for all buckets in their order, and free each chunk's messages once it is done."""
+        while self._started:
+            bucket = self._started.pop(0)
+            while bucket.chunks:
+                bucket.chunks.pop(0).wait()
+            bucket.future.set_result(bucket.flat)
+
+
+def _share_with_data(ddp: DDP, device: torch.device) -> torch.Tensor:
+    """Return the fraction of the ranks that still have data under ``ddp.join()``; collective.
+
+    A rank without data calls the hook too, but not from a backward pass.
+    """
+    count = torch.full((), float(is_in_backward()), device=device)
+    dist.all_reduce(count, group=ddp.process_group)
+    return count.div_(ddp.process_group.size())

@@ -1,0 +1,299 @@
+"""The mean of a bucket of gradients over all ranks, in 2, 4 or 8 bits between the nodes.
+
+Two nodes swap their messages. With more, each node owns a slice: it receives that slice from all,
+averages it in fp32, and sends the mean back, quantized again. Either way a node sends as many
+values as in a ring all-reduce. With 32 bits the nodes make an exact all-reduce instead.
+
+Related work: Markov et al., "CGX", Middleware 2022; Jia et al., "SDP4Bit", NeurIPS 2024.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from typing import Any, TypeAlias
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor
+
+from consensus_opt.gradient_sync.checker import Checker
+from consensus_opt.gradient_sync.exact import ExactMessages
+from consensus_opt.gradient_sync.layout import Gradient, Layout, Place
+from consensus_opt.gradient_sync.messages import BucketMessages
+from consensus_opt.gradient_sync.residuals import ErrorFeedback, Residuals, refuse_capture
+from consensus_opt.gradient_sync.stages import Stages
+from consensus_opt.methods.method import EXACT_BITS, Method
+from consensus_opt.migrations.residuals import Resharding
+from consensus_opt.rounds.monitoring.data_skew import GradientSketch
+from consensus_opt.transports.point_to_point import PointToPoint
+from consensus_opt.transports.tensors import is_capturing, without_autocast
+from consensus_opt.transports.transport import Done, Pending, SoloTransport, Then, Transport
+
+FRUGAL_PASSES = 9
+"""After so many passes in 2 bits, the 11 that DDP needs before a CUDA graph include usual ones."""
+Messages: TypeAlias = BucketMessages | ExactMessages
+_STAGES: WeakKeyDictionary[Transport, Stages] = WeakKeyDictionary()
+"""The stages of each transport, which all exchanges on that transport share.
+
+Creating them is collective, and the copy of an optimizer has to connect without communicating.
+"""
+
+
+class Exchange:
+    """Averages buckets of gradients over all ranks.
+
+    All ranks must start the same buckets, and wait for them, in the same order.
+
+    Attributes:
+        bytes_sent: Payload that this process has sent to other nodes.
+        plain_bytes: What an all-reduce of the same buckets would have sent to other nodes.
+        is_under_ddp: Whether the buckets are DDP's, so that DDP would have sent exactly these.
+        wait_seconds: Time for which the script has blocked at the end of its backward passes.
+        count: Number of buckets so far.
+        sums: Set it to a list to measure the quantization error. Each bucket then appends a tensor
+            with the squared norms of its error and of its gradients. None measures nothing.
+        timing: Returns a context manager that times how long a device waits.
+        holds_buckets: Whether buckets leave the node only once one of them is waited for.
+        frugal_values: The values still to be sent in 2 bits, as ``auto()`` does at its start.
+        latest_bits: Those of the latest bucket.
+        checker: Sets up the check that the workers are identical, which is off at first.
+        sketch: If set, it gets this rank's own gradients before they are averaged.
+    """
+
+    def __init__(self, bits: int) -> None:
+        self.bits = self.latest_bits = bits
+        self.frugal_values = 0
+        self.bytes_sent = 0
+        self.plain_bytes = 0
+        self.count = 0
+        self.is_under_ddp = False
+        self.wait_seconds = 0.0
+        self.sums: list[Tensor] | None = None
+        self.timing: Callable[[torch.device], AbstractContextManager[Any]] = nullcontext
+        self.holds_buckets = False
+        self.checker = Checker()
+        self.sketch: GradientSketch | None = None
+        self._captured: dict[str, Messages] = {}
+        self._stages: Stages | None = None
+        self._residuals_of: str  # the key under which the residuals were made
+        self._resharding = Resharding()
+        self.connect(SoloTransport())
+        self.load(None)
+
+    @classmethod
+    def of(cls, method: Method) -> Exchange:
+        """Return an exchange with the settings of this ``quantized_gradients()``."""
+        assert method.gradient_bits is not None
+        return cls(method.gradient_bits)
+
+    def connect(self, transport: Transport) -> None:
+        """Use this transport from now on, without communicating."""
+        self._stages = None
+        *inside, across = transport.levels()
+        self._transport = transport
+        self._inside = inside[0] if inside else SoloTransport()
+        self._across = across
+        worker = None if across.batch else across.rank
+        self._place = Place(across.size, worker, self._inside.size, self._inside.rank)
+        self._layouts: dict[str, Layout] = {}
+
+    def open(self) -> None:
+        """Make the stages, which otherwise the first bucket does; collective, unless they exist."""
+        across = self._across
+        if self._stages is None and isinstance(across, PointToPoint) and across.size > 1:
+            if self._transport not in _STAGES:
+                _STAGES[self._transport] = Stages(across)
+            self._stages = _STAGES[self._transport]
+            self._stages.users += 1
+
+    def close(self) -> None:
+        """Undo :meth:`open` on all ranks, after all of them have finished their buckets."""
+        stages = self._stages
+        self._stages = None
+        if stages is None:
+            return
+        stages.users -= 1
+        if not stages.users:
+            del _STAGES[self._transport]
+            stages.close()
+
+    def _opened(self) -> Stages:
+        self.open()
+        assert self._stages is not None
+        return self._stages
+
+    @property
+    def ranks(self) -> int:
+        """The number of ranks over which gradients are averaged."""
+        return self._place.workers * self._place.ranks
+
+    @property
+    def is_captured(self) -> bool:
+        """Whether a CUDA graph has captured buckets, which its replays will go on sending."""
+        return bool(self._captured)
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether this rank is the only one of its node."""
+        return self._place.ranks == 1
+
+    # ------------------------------------------------------------------ a bucket
+
+    @torch.no_grad()
+    @without_autocast()
+    def start(self, flat: Tensor, gradients: Sequence[Gradient]) -> Pending:
+        """Start to average ``flat`` in place, which holds these gradients one after the other."""
+        place = self._place
+        if self.sketch is not None and not is_capturing(flat.device):
+            views = flat.split_with_sizes([each.size for each in gradients], -1)
+            self.sketch.add({each.name: view for each, view in zip(gradients, views, strict=True)})
+        reduced: Pending = Done()
+        if place.ranks > 1:  # the node first averages in full precision
+            reduced = self._inside.start_mean(flat, flat)
+        if place.workers == 1:
+            return reduced
+        self.latest_bits = 2 if self.frugal_values and not is_capturing(flat.device) else self.bits
+        self.frugal_values = max(0, self.frugal_values - flat.shape[-1])
+        layout = None if self.bits == EXACT_BITS else self._layout(tuple(gradients), flat.device)
+        bucket = self._messages(flat, layout)
+        if is_capturing(flat.device):
+            self._opened().first.keep_for_replays(bucket)
+            self._captured[gradients[0].name] = bucket
+        else:
+            self._count(bucket)
+        if place.worker is None:
+            bucket.simulate()
+            return Done()
+        stages = self._opened()
+        vote: Pending = Done()
+        if layout is not None:
+            with self._failing_together():
+                vote = self._resharding.start(layout, self._residuals, self._inside, self._across)
+        send = partial(bucket.send, reduced, stages.outgoing)
+        receive = partial(bucket.receive, stages.second)
+        start = partial(stages.start, send, receive, flat.device)
+        if self._suits_ring(flat, stages.first):
+            start = partial(stages.first.start_mean, flat, flat)
+        with self._failing_together():
+            if self.holds_buckets and not is_capturing(flat.device):
+                pending = stages.hold(start, flat.device)
+            else:
+                stages.release()
+                pending = start()
+        return Then(Done(), partial(self._finish, Then(vote, pending.wait), bucket))
+
+    def _suits_ring(self, flat: Tensor, across: PointToPoint) -> bool:
+        """Tell whether gloo's own all-reduce, which costs the host less, gives the exact mean.
+
+        A sum of two values does not depend on their order. Half precision would be sent as fp32.
+        """
+        is_exact_pair = self.bits == EXACT_BITS and self.ranks == 2
+        return is_exact_pair and across.announces_receives and flat.itemsize >= 4
+
+    def _messages(self, flat: Tensor, layout: Layout | None) -> Messages:
+        if layout is None:
+            return ExactMessages(flat, self._place)
+        if self._residuals_of != self._key:  # they were loaded from another rank, or another job
+            self._residuals_of = self._key
+            self._residuals = ErrorFeedback(Residuals(), Residuals())
+        return BucketMessages(flat, layout, self._place, self._residuals, self._zero_sums(layout))
+
+    def _zero_sums(self, layout: Layout) -> Tensor | None:
+        """Return the zeros to which a bucket adds its squared norms, or None if it measures none.
+
+        A bucket in a CUDA graph always measures, because all replays run the same kernels. If
+        several graphs capture a bucket, they share one tensor, since we cannot tell which one ran.
+        """
+        if not is_capturing(layout.device) and self.sums is None:
+            return None
+        earlier = self._captured.get(layout.gradients[0].name)
+        if earlier is not None and earlier.sums is not None:
+            return earlier.sums.zero_()
+        return torch.zeros(2, dtype=torch.float64, device=layout.device)
+
+    def _count(self, bucket: Messages) -> None:
+        self.count += 1
+        self.bytes_sent += bucket.bytes_sent
+        self.plain_bytes += 2 * (self._place.workers - 1) * bucket.flat.nbytes // self.ranks
+        if self.sums is not None and bucket.sums is not None:
+            self.sums.append(bucket.sums)
+
+    def count_replay(self) -> None:
+        """Count the buckets that a CUDA graph has captured, if there are any."""
+        for bucket in self._captured.values():
+            self._count(bucket)
+
+    def _layout(self, gradients: tuple[Gradient, ...], device: torch.device) -> Layout:
+        """Return the layout of a bucket, which is cached until its gradients are regrouped."""
+        layout = self._layouts.get(gradients[0].name)
+        wanted = gradients, self.latest_bits, device
+        if layout is None or (layout.gradients, layout.codec.bits, layout.device) != wanted:
+            refuse_capture(device)
+            layout = Layout(gradients, self.latest_bits, self._place, device)
+            self._layouts |= dict.fromkeys((each.name for each in gradients), layout)
+        return layout
+
+    @torch.no_grad()
+    @without_autocast()
+    def _finish(self, pending: Pending, bucket: Messages) -> None:
+        with self.waiting(bucket.flat.device):
+            pending.wait()
+            if self._place.ranks > 1:  # only the training thread may call the node's NCCL
+                bucket.decode_shards(self._inside)
+
+    def start_gather(self, own: Tensor, rows: Tensor) -> Pending:
+        """Start to all-gather a few CPU values between the workers, behind the started buckets."""
+        rows[self._place.worker] = own
+        if self._place.workers == 1:
+            return Done()
+        stages = self._opened()
+        if stages.first.waits_on_device:  # gloo carries them, beside the buckets of NCCL
+            return stages.first.start_gather(own, rows)
+        sends = [own.view(torch.uint8)] * len(rows)
+        send = partial(stages.outgoing.start_all_to_all, sends, rows.view(torch.uint8).unbind())
+        stages.release()
+        return stages.start(send, lambda sent: sent, own.device)
+
+    @contextmanager
+    def waiting(self, device: torch.device) -> Iterator[None]:
+        """Time a wait for messages."""
+        begun = time.perf_counter()
+        with self._failing_together(), self.timing(device):
+            yield
+        self.wait_seconds += time.perf_counter() - begun
+
+    @contextmanager
+    def _failing_together(self) -> Iterator[None]:
+        """After a failure, close the transports so that the peers fail too."""
+        try:
+            yield
+        except RuntimeError:
+            if self._stages is not None:
+                self._stages.abandon()
+            self._transport.abandon()
+            raise
+
+    # ------------------------------------------------------------------ checkpoints
+
+    @property
+    def _key(self) -> str:
+        """The bits and this rank's place in the job; residuals are valid only for the same ones."""
+        return json.dumps([self.bits, *self._place])
+
+    def save(self) -> dict[str, Any] | None:
+        """Return this rank's residuals; None if it has none yet."""
+        sent = self._residuals.sent.save()
+        if not sent:
+            return None
+        return {"of": self._residuals_of, "sent": sent, "means": self._residuals.means.save()}
+
+    def load(self, saved: dict[str, Any] | None) -> None:
+        """Load residuals. Those of another rank are dropped, which costs one step's rounding."""
+        saved = saved or {"of": self._key, "sent": [], "means": []}
+        self._residuals_of = saved["of"]
+        self._residuals = ErrorFeedback(Residuals(saved["sent"]), Residuals(saved["means"]))
+        self._resharding.loaded = self._residuals.sent.names()

@@ -1,0 +1,37 @@
+"""Chooses the gradient route of an optimizer. ``backends/route.py`` has the interface.
+
+=======================================  ==============================================
+engine                                   route
+=======================================  ==============================================
+DDP, Trainer, Accelerate and Lightning   ``gradient_sync/routes/ddp.py``
+Horovod and MPI                          ``gradient_sync/routes/hooks.py``
+FSDP2                                    ``integrations/fsdp_gradients.py``
+DeepSpeed                                ``integrations/deepspeed/route.py``
+DDP under ``consensus-opt run``          ``prefix/ddp_optimizer.py``
+=======================================  ==============================================
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from consensus_opt.backends.route import Route
+from consensus_opt.gradient_sync.routes.hooks import HookRoute
+from consensus_opt.transports.transport import Transport
+
+
+def find_route(optimizer: Any, transport: Transport, is_default: bool) -> Route:
+    """Return a route for these workers, which ``find_transport`` has made if ``is_default``."""
+    workers = optimizer.workers
+    if transport.batch or workers.is_elastic:
+        return Route(transport)
+    of_engine: Route | None = workers.engine.route(transport)
+    if of_engine is not None:
+        return of_engine
+    if transport.levels()[-1].serves_ddp:
+        from consensus_opt.gradient_sync.routes.ddp import (
+            DDPRoute,  # torch may lack torch.distributed
+        )
+
+        return DDPRoute(optimizer, transport, is_default)
+    return HookRoute(optimizer, transport)

@@ -1,0 +1,324 @@
+"""``GradientSteps`` connects an optimizer to the exchange, and keeps the record of each step.
+
+The method changes how gradients cross the link, and nothing else. So it leaves alone the tensors
+that the plain library leaves alone, and no step makes a collective call of its own.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from consensus_opt.backends.route import Route
+from consensus_opt.compression.gradients.self_check import has_kernels
+from consensus_opt.gradient_sync.exchange import Exchange
+from consensus_opt.gradient_sync.layout import Gradient
+from consensus_opt.gradient_sync.limits import check_job
+from consensus_opt.gradient_sync.records import StepRecorder
+from consensus_opt.gradient_sync.replays import Replays
+from consensus_opt.gradient_sync.start import Postponed, broadcast_matching
+from consensus_opt.methods import Method
+from consensus_opt.methods.method import EXACT_BITS
+from consensus_opt.migrations.state_dicts import upgrade
+from consensus_opt.patching import WeakHook
+from consensus_opt.rounds.agreement.handshake import Call
+from consensus_opt.rounds.broadcast import Broadcast
+from consensus_opt.rounds.buffers import BufferStore
+from consensus_opt.rounds.engine import Engine
+from consensus_opt.rounds.extensions.extension import Step, sample_gradients
+from consensus_opt.rounds.extensions.trust_ratio import TrustRatio
+from consensus_opt.rounds.keeper import Keeper
+from consensus_opt.rounds.monitoring import idle_settings
+from consensus_opt.rounds.monitoring.data_skew import GradientSketch
+from consensus_opt.rounds.parameters import Inventory
+from consensus_opt.rounds.state import State
+from consensus_opt.rounds.state_dict.format import RESIDUALS, peak_lr_of, to_dict
+from consensus_opt.transports.tensors import can_be_averaged, without_autocast
+from consensus_opt.transports.transport import Transport
+
+
+class ReducingEngine(Engine):
+    """An engine that reduces the gradients inside a replica itself, as FSDP and DeepSpeed do.
+
+    A subclass overrides :meth:`route`.
+    """
+
+
+class GradientSteps(Keeper):
+    """The steps of a worker whose ``exchange`` keeps it identical to the others."""
+
+    has_local_steps = False
+    _follows_change = False  # whether the next step is the first after another method
+    _may_be_replayed = False  # whether only a replay explains gradients that bypass the route
+    _replays: Replays | None = None
+    trust_ratio: TrustRatio | None = None
+    """Under ``auto()``, it examines the first updates for the trust ratio of LARS."""
+
+    def __init__(self, inventory: Inventory, method: Method) -> None:
+        super().__init__(inventory, method)
+        self._postponed = Postponed()
+        self.exchange = Exchange.of(method)
+        self.exchange.timing = self.context.timer.waiting
+        self._recorder = StepRecorder(self.exchange)
+        if method.auto is not None and method.gradient_bits != EXACT_BITS:  # that has to be lean
+            self.exchange.sketch = GradientSketch()
+
+    @property
+    def are_identical(self) -> bool:
+        """True, unless an earlier method has left the workers apart."""
+        return self.exchange.checker.expects_identical
+
+    @are_identical.setter
+    def are_identical(self, value: bool) -> None:
+        self.exchange.checker.expects_identical = value
+
+    @property
+    def is_apart(self) -> bool:
+        return not self.are_identical
+
+    @property
+    def needs_own_state(self) -> bool:
+        return self.context.saves_method or self.context.method.auto is not None
+
+    # ------------------------------------------------------------------ the start
+
+    def check(self, transport: Transport, shards: Transport | None) -> None:
+        check_job(transport, shards, isinstance(self.context.engine, ReducingEngine))
+
+    def check_route(self, route: Route) -> None:
+        transport = route.transport
+        if transport.size > 1 or len(transport.levels()) > 1:
+            route.check_across_workers()
+
+    def check_join(self) -> None:
+        if self.context.transport.size > 1:
+            raise RuntimeError(
+                "join() lets a worker without data take part in rounds, and quantized_gradients() "
+                "has none; write 'with ddp_model.join():', or give all ranks equally many batches"
+            )
+
+    def connect(
+        self, transport: Transport, shards: Transport | None = None, restarted: bool = False
+    ) -> None:
+        super().connect(transport, shards, restarted)
+        self.exchange.connect(transport)
+
+    def take_over(self, old: Keeper, is_named: bool) -> None:
+        super().take_over(old, is_named)
+        self.exchange.connect(self.context.transport)
+        self.exchange.timing = self.context.timer.waiting
+        self.exchange.checker.step = self.state.clock + 1
+        self._follows_change = True
+        # auto() changes between two steps, so the very first one tells a replay.
+        self._may_be_replayed = old.has_local_steps and self.context.method.auto is not None
+
+    def route_gradients(self) -> None:
+        """Let the backward pass hand its gradients to the exchange.
+
+        Stacked workers need no hook, because ``step()`` averages their gradients.
+        """
+        if self.exchange.ranks == 1 or self.context.transport.batch:
+            return
+        for device in {p.device for p in self.context.engine.parameters() if p.is_cuda}:
+            has_kernels(device)  # the first call waits for the GPU, which no backward pass should
+        self.route.across_workers(self.exchange)
+        self.begin_call()
+        if self.context.method.check_identical or self.context.method.auto is not None:
+            self._turn_on_check()
+
+    def open(self) -> None:
+        self.exchange.open()
+        super().open()
+
+    def close(self) -> None:
+        self.exchange.close()
+
+    def _turn_on_check(self) -> None:
+        context = self.context
+        checker = self.exchange.checker
+        checker.turn_on(self.monitor.log, context.transport, context.shards)
+        checker.compares = context.method.check_identical
+        self.monitor.log.set_rank(context.job)  # a rank without data never starts its log
+        parameters = (p for model in context.inventory.models for p in model.parameters())
+        checker.names |= {id(p): name for name, p in context.inventory.named(parameters).items()}
+
+    def note_load(self) -> None:
+        self.exchange.checker.note_load()
+
+    def start_values(self, untrained: list[Tensor]) -> list[Tensor]:
+        """Return the tensors to broadcast, without those that the plain library keeps local."""
+        if self.route.watch is not None:
+            untrained = [each for each in untrained if isinstance(each, nn.Parameter)]
+        elif isinstance(self.context.engine, ReducingEngine):
+            untrained = [each for each in untrained if hasattr(each, "placements")]  # FSDP's
+        return super().start_values(untrained)
+
+    def start_local(self, tensors: list[Tensor]) -> None:
+        """Broadcast them under ``broadcast=True``; otherwise a later DDP may show which to send."""
+        watch = self.route.watch
+        if watch is not None:
+            self._postponed.add(watch.parameters_outside())
+        may_be_local = watch is not None or isinstance(self.context.engine, ReducingEngine)
+        if may_be_local and self.broadcast is Broadcast.ALL:
+            self.context.inventory.keep_local([])
+            broadcast_matching(self.context, tensors)
+            self.begin_call()
+
+    def expect_ddp(self) -> None:
+        """Broadcast the model now if the script has yet to make its DDP; collective."""
+        watch = self.route.watch
+        if watch is None:
+            return
+        watch.on_construction = WeakHook(self._start_inside)
+        if self.broadcast is Broadcast.DEFAULT:
+            models = self.context.inventory.models
+            held = models[0].parameters() if models else self.context.engine.parameters()
+            parameters = [] if watch.has_any else filter(can_be_averaged, held)
+            self.context.inventory.keep_local([])
+            self._postponed.broadcast_for_now(self.context, parameters)
+            self.begin_call()
+
+    def _start_inside(self, ranks: int, parameters: list[Tensor]) -> None:
+        """Broadcast the parameters of a new DDP, which may have ``init_sync=False``; collective.
+
+        Their copies in appended models, such as a moving average, have waited for that DDP too.
+        """
+        watch = self.route.watch
+        if watch is None or not self.broadcast or ranks != self.exchange.ranks:
+            return
+        postponed = self._postponed.take(parameters)
+        if not postponed:
+            return
+        self._postponed.restore()
+        inventory = self.context.inventory
+        inside = set(map(id, parameters))
+        inventory.keep_local(p for p in watch.parameters_outside() if id(p) not in inside)
+        appended = [p for model in inventory.models[1:] for p in model.parameters()]
+        self.checks.start(filter(can_be_averaged, [*postponed, *appended]))
+
+    def add_parameters(self, parameters: list[Tensor]) -> None:
+        """Broadcast those that differ: the script may have reset them since DDP's broadcast."""
+        self.begin_call()
+        shared = self.context.inventory.named(parameters)
+        if shared or self.route.watch is None:  # a rank may add parameters outside of DDP by itself
+            self.checks.start(parameters)
+        self.start_local(parameters)
+
+    def begin_call(self) -> None:
+        self.route.mark_rank_local()
+
+    def answer(self) -> Call:
+        with torch.no_grad(), self.context.guard.hold():
+            lr = self.context.engine.lr()
+            start = self.checks.before_round(Call.ENDED, self.state, lr, may_go_ahead=False)
+        return start.agreed.call
+
+    # ------------------------------------------------------------------ checkpoints
+
+    def save(self) -> dict[str, Any]:
+        saved = to_dict(self.context, self.state)
+        if self.are_identical:
+            saved["history"][RESIDUALS] = self.exchange.save()
+        return saved
+
+    def load(self, saved: dict[str, Any]) -> None:
+        """Load the residuals and the clock, and ignore any state of rounds.
+
+        The ranks of a node share no state, so each of them may load alone.
+        """
+        saved = upgrade(saved)
+        self.exchange.load(saved["history"].get(RESIDUALS))
+        self.are_identical = RESIDUALS in saved["history"] or saved["clock"] == 0
+        rounds = saved["rounds"] if self.context.saves_method else 0
+        peak_lr = peak_lr_of(saved) if self.context.saves_method else 0.0
+        self._resume(State(BufferStore(), saved["clock"], rounds, peak_lr=peak_lr))
+        self.exchange.checker.step = self.state.clock + 1
+
+    # ------------------------------------------------------------------ a step
+
+    @without_autocast()
+    def before_update(self, step: Step) -> None:
+        context = self.context
+        self.monitor.log.note_gradients(context.engine.parameters)
+        if not self._has_stepped:
+            self._has_stepped = True
+            self.begin_call()
+            self._end_start()
+            self.monitor.start_log(context, self.state, self._advice())
+            idle_settings.check_workers(context)
+            if context.method.auto is not None and context.transport.size > 1:
+                self.trust_ratio = TrustRatio(context.engine.base_optimizer)
+        self.route.before_update()
+        if context.transport.batch:
+            self._average_stacked()
+        is_under_ddp = not isinstance(context.engine, ReducingEngine)
+        if self._may_be_replayed and is_under_ddp and not self.route.end_first_step():
+            self._replays = Replays(self.exchange)
+            self._follows_change = False
+        self._may_be_replayed = False
+        if self._replays is not None:
+            self._replays.before_update(context.inventory.shared())
+        self.exchange.checker.before_update()
+        if self.trust_ratio is not None and self.trust_ratio.is_found is None:
+            note = partial(self.trust_ratio.note_gradients, context.transport.batch)
+            sample_gradients(step, note)
+
+    def expose(self) -> None:
+        self.context.timer.note_exposure()
+        self.exchange.holds_buckets = True
+
+    def _end_start(self) -> None:
+        """Undo the broadcast outside of DDP, if no constructor has told what lies there."""
+        if (watch := self.route.watch) is not None:
+            self._postponed.restore(watch.parameters_outside())
+            self._postponed.forget()
+
+    def _advice(self) -> str:
+        if self.route.watch is None or self.context.transport.size == 1:
+            return ""
+        from consensus_opt.gradient_sync.ddp import advice_on_buffers
+
+        return advice_on_buffers(self.route.watch.found)
+
+    def _average_stacked(self) -> None:
+        """Average the gradients of stacked workers, each parameter as a bucket of its own."""
+        for name, parameter in self.context.inventory.shared().items():
+            if parameter.grad is None:
+                continue
+            dense = parameter.grad.to_dense().resolve_conj().contiguous()
+            parameter.grad = dense
+            reals = torch.view_as_real(dense) if dense.is_complex() else dense
+            rows = reals.view(len(reals), reals[0].numel())
+            self.exchange.start(rows, [Gradient.of(name, dense[0])]).wait()
+        self.exchange.checker.granted = self.exchange.checker.request
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @without_autocast()
+    def after_update(self, step: Step) -> None:
+        """Count the step, and record what its backward passes have sent."""
+        if self.trust_ratio is not None and self.trust_ratio.is_found is None:
+            self.trust_ratio.judge(rate=1.0)
+        self.exchange.holds_buckets = False
+        self._mark_moved()
+        self.skip_step()
+        self.exchange.checker.step = self.state.clock + 1
+        if self._follows_change:
+            self._follows_change = not self.route.end_first_step()
+            if self._follows_change:  # the next step averages the workers
+                self.are_identical = False
+                self._may_be_replayed = True
+        if self.context.transport.size == 1:
+            return
+        if self.state.rounds:  # the records go on from those of an earlier method
+            self.assign(rounds=self.state.rounds + 1)
+        record = self._recorder.end_step(self.state.clock, self.state.rounds)
+        device = self.context.participants(self.state.moved).x.device
+        record = self.exchange.checker.with_times(record, device)
+        self.monitor.report_step(self.context, self.state, record)
+
+    @property
+    def last_record(self) -> int:
+        return self.state.rounds or self.state.clock

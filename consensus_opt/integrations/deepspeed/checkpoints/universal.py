@@ -1,0 +1,270 @@
+"""Loads a ZeRO checkpoint that is sharded over another number of ranks than the engine.
+
+One rank for each disk converts it to a temporary universal checkpoint, from which DeepSpeed loads
+the new shards. These are then compared with the saved files, which are only read.
+
+Shards that are on other nodes' disks are fetched first.
+
+Workers that differ continue from their mean weights, with worker 0's optimizer state and buffers.
+On node-local disks they continue from worker 0.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from inspect import getmembers, isclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from consensus_opt.advice import advice
+from consensus_opt.checkpoint import drafts
+from consensus_opt.checkpoint.files import allowing_numpy, stand_in
+from consensus_opt.checkpoint.marks import new_mark
+from consensus_opt.errors import PeerError
+from consensus_opt.integrations.deepspeed.checkpoints import (
+    checksums,
+    conversion,
+    layout,
+    new_shards,
+    saves,
+)
+from consensus_opt.integrations.deepspeed.checkpoints.conversion import (
+    MODEL_FILES,
+    OPTIMIZER_FILES,
+)
+from consensus_opt.integrations.deepspeed.checkpoints.failures import (
+    ALL_RANKS,
+    deferring,
+    on_all_ranks,
+)
+from consensus_opt.integrations.deepspeed.checkpoints.saved_mean import mean_of_workers
+from consensus_opt.integrations.deepspeed.library import all_gather, device_of_messages
+from consensus_opt.rounds.monitoring.run_log import LOG
+from consensus_opt.transports import plain_values
+
+_CHUNK_BYTES = 2**26
+_PATTERN_CHARACTERS = re.compile(r"[][(){}*+?^$|\\]")
+"""``ds_to_universal`` uses the path of its output as a regular expression."""
+
+
+class Saved(NamedTuple):
+    """A ZeRO checkpoint.
+
+    Attributes:
+        folders: The folder of each worker.
+        shards: The number of ranks over which a worker was sharded.
+        names: The keys of the model's state dict.
+    """
+
+    folders: list[Path]
+    shards: int
+    names: frozenset[str]
+
+
+class Loaded(NamedTuple):
+    """What ``load_checkpoint`` returns, and the checksums of what the saved files hold."""
+
+    path: str
+    client_state: dict[str, Any]
+    contents: checksums.Contents
+
+
+def loads_optimizer(options: dict[str, Any]) -> bool:
+    """Return whether ``load_checkpoint(**options)`` loads the optimizer's state."""
+    return not options.get("load_module_only") and bool(options.get("load_optimizer_states", True))
+
+
+def find_other_sharding(engine: Any, root: Path, tag: Any, options: dict[str, Any]) -> Saved | None:
+    """Return the checkpoint if it has to be converted for ``load_checkpoint(**options)``."""
+    if tag is None or not engine.zero_optimization() or engine.load_universal_checkpoint():
+        return None
+    if not loads_optimizer(options):
+        return None
+    folders = layout.worker_folders(root, str(tag))
+    model = saves.first_model(folders)
+    if not model.get("param_shapes") or model["dp_world_size"] == engine.seq_dp_world_size:
+        return None
+    first = min(all_gather(next(m for m, each in enumerate(folders) if saves.model_file(each))))
+    if first > 0:
+        folders = [stand_in(folders[0], [folders[first]], 0)]
+    return Saved(folders, model["dp_world_size"], frozenset(model["module"]))
+
+
+def load(
+    engine: Any, plain_load: Callable[..., Any], saved: Saved, options: dict[str, Any]
+) -> Loaded:
+    """Convert and load a checkpoint; collective."""
+    _log(
+        f"{saved.folders[0]} is converted through a universal checkpoint, because ZeRO's number of "
+        f"shards changes from {saved.shards} to {engine.seq_dp_world_size}."
+    )
+    with ExitStack() as stack:
+        with refusing(saved):
+            if engine.has_moe_layers:
+                raise ValueError("universal checkpoints do not hold the experts of MoE layers")
+        folder = _converted(saved, stack)
+        supplement = conversion.read_supplement(folder)
+        path, client_state = new_shards.load(engine, plain_load, folder, supplement, options)
+        expected = supplement.of_optimizer
+        contents = expected | supplement.of_model
+        del supplement  # NFS cannot delete a folder while one of its files is mapped
+        with refusing(saved):
+            new_shards.compare(engine, expected)
+    return Loaded(str(saved.folders[0] / Path(path).name), client_state, contents)
+
+
+def _converted(saved: Saved, stack: ExitStack) -> Path:
+    """Return a universal checkpoint that exists until the stack is closed; collective."""
+    mark = ALL_RANKS.largest(new_mark())
+    with refusing(saved):
+        home = _writable_folder(saved.folders[0].resolve().parent)
+        draft = drafts.Draft(home, f"universal-{mark:x}", mark)
+        stack.enter_context(draft.locked())
+        scratch = draft.path
+        converts = _is_first_to_create(scratch)
+        if converts:
+            stack.callback(draft.remove)
+            drafts.clear_killed_saves(draft)
+            (scratch / "zero").mkdir()
+    with refusing(saved) as errors:
+        _collect(saved, scratch / "zero" if converts else None, errors)
+    with refusing(saved):
+        workers = _differing_workers(saved) if converts else None
+    takes_mean = all(all_gather(workers is None or len(workers) > 1))
+    with refusing(saved):
+        if workers is not None:
+            _check_collected(saved, scratch / "zero")
+            mean = partial(mean_of_workers, workers) if takes_mean else None
+            conversion.convert(scratch / "zero", scratch / "universal", mean)
+    if takes_mean:
+        _log("Training continues from the mean of the saved workers, with worker 0's optimizer.")
+    elif len(saved.folders) > 1:
+        _log("Training continues from the saved worker 0.")
+    return scratch / "universal"
+
+
+def _check_collected(saved: Saved, folder: Path) -> None:
+    """Keep only the links to the files of the latest save; raise unless they are all there."""
+    for file in saves.of_all_workers([folder])[0].unused:
+        file.unlink()
+    found = len(list(folder.glob(OPTIMIZER_FILES)))
+    if found != saved.shards:
+        raise FileNotFoundError(f"the nodes have {found} of its {saved.shards} optimizer files")
+
+
+def _differing_workers(saved: Saved) -> list[saves.WorkerFiles]:
+    """Return the saved workers, if they are all on this disk and not just links to worker 0."""
+    if len(saved.folders) == 1 or not all(map(saves.model_file, saved.folders)):
+        return []
+    workers = saves.of_all_workers(saved.folders)
+    shards = [set(each.folder.glob(OPTIMIZER_FILES)) - each.unused for each in workers]
+    distinct = {file.stat().st_ino for files in shards for file in files}
+    are_whole = all(len(files) == saved.shards for files in shards)
+    return workers if are_whole and len(distinct) > saved.shards else []
+
+
+def _writable_folder(preferred: Path) -> Path:
+    """Prefer the checkpoint's disk, which is large and often shared, to the temporary folder."""
+    if not _PATTERN_CHARACTERS.search(str(preferred)):
+        with suppress(OSError), tempfile.TemporaryDirectory(prefix=".", dir=preferred) as trial:
+            os.chmod(trial, 0o700)  # ds_to_universal copies modes, which a bucket refuses
+            return preferred
+    return Path(tempfile.gettempdir())
+
+
+def _is_first_to_create(folder: Path) -> bool:
+    try:
+        folder.mkdir(mode=0o700)
+    except FileExistsError:
+        return False
+    return True
+
+
+def _collect(saved: Saved, target: Path | None, errors: list[Exception]) -> None:
+    """Link worker 0's files into ``target``, and fetch those on other nodes' disks; collective."""
+    folder = saved.folders[0].resolve()
+    files = [*folder.glob(MODEL_FILES), *folder.glob(OPTIMIZER_FILES)]
+    # A job with more ranks may have left further shards under this tag.
+    files = [file for file in files if saves.shard_of(file) < saved.shards]
+    own = {}
+    with deferring(errors):
+        own = {file.name: file.stat().st_size for file in files}
+    listings = all_gather(own)
+    for name in sorted(set().union(*listings)):
+        holders = [rank for rank, listing in enumerate(listings) if name in listing]
+        plain_name = Path(name).name.removeprefix(layout.PREFIX)
+        if target is not None and name in own:
+            with deferring(errors):
+                _link(folder / name, target / plain_name)
+        if len(holders) < len(listings):
+            copy_to = None if target is None or name in own else target / plain_name
+            _broadcast_file(folder / name, listings[holders[0]][name], holders[0], copy_to, errors)
+            if copy_to is not None and not errors:
+                with deferring(errors):
+                    _check_fetched(copy_to)
+
+
+def _link(file: Path, link: Path) -> None:
+    try:
+        link.symlink_to(file)
+    except OSError:  # the file system has no symbolic links
+        shutil.copy2(file, link)
+
+
+def _broadcast_file(
+    file: Path, size: int, sender: int, copy_to: Path | None, errors: list[Exception]
+) -> None:
+    for start in range(0, size, _CHUNK_BYTES):
+        chunk = torch.zeros(min(_CHUNK_BYTES, size - start), dtype=torch.uint8, device="cpu")
+        if dist.get_rank() == sender:
+            with deferring(errors), file.open("rb") as source:
+                source.seek(start)
+                source.readinto(chunk.numpy().data)
+        chunk = chunk.to(device_of_messages())
+        dist.broadcast(chunk, sender)
+        if copy_to is not None and not errors:
+            with deferring(errors), copy_to.open("ab") as target:
+                target.write(chunk.cpu().numpy().data)
+
+
+def _check_fetched(file: Path) -> None:
+    """Raise if another node's file holds more than plain types and DeepSpeed's own classes."""
+    from deepspeed.runtime.fp16 import loss_scaler
+    from deepspeed.runtime.zero.config import ZeroStageEnum
+    from deepspeed.utils.tensor_fragment import fragment_address
+
+    scalers = [kind for name, kind in getmembers(loss_scaler, isclass) if "LossScale" in name]
+    with file.open("rb") as fetched, allowing_numpy():
+        plain_values.read(fetched, ZeroStageEnum, fragment_address, *scalers, device="meta")
+
+
+@contextmanager
+def refusing(saved: Saved) -> Iterator[list[Exception]]:
+    """Wait for all ranks after the block, and refuse the conversion on all if it failed on one."""
+    try:
+        with on_all_ranks("convert the checkpoint") as errors:
+            yield errors
+    except PeerError:
+        raise
+    except Exception as error:
+        reason = error if isinstance(error, RuntimeError | ValueError) else repr(error)
+        size = advice(f'"replica_size": {saved.shards}', f"--replica-size {saved.shards}")
+        raise RuntimeError(
+            f"{saved.folders[0]} is sharded otherwise than this job, and could not be converted "
+            f"({reason}); its files are unchanged, so resume with {size}, "
+            "which needs no conversion" + advice(", or pass load_optimizer_states=False")
+        ) from error
+
+
+def _log(text: str) -> None:
+    if dist.get_rank() == 0:
+        LOG.info("consensus_opt: %s", text)

@@ -1,0 +1,159 @@
+"""With ``exact_mean=False``, the mean model is formed from one compressed exchange.
+
+That is accurate while the workers are close to the compressor's reference, which a load or another
+write of the script can change. So the ranks share a sample of each tensor. They check each tensor's
+estimate against it, and a tensor that fails is left for the all-reduce in full precision. A method
+for far links first rehearses the exchange on it, to find the fewest bits that are good enough.
+
+A tensor fails if its estimate is further from the exact mean than the workers are, or has lost a
+zero. A script's ``synchronize()``, the measures of sharpness and nodes that join an elastic job
+always get the exact mean.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import compress
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from consensus_opt.compression.parameters.one_bit import OneBit
+from consensus_opt.compression.parameters.plain import Part
+from consensus_opt.methods.tuning import MAX_BITS
+from consensus_opt.rounds.keeper import Keeper
+from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers
+from consensus_opt.transports.stacked import StackedTransport
+from consensus_opt.transports.transport import Transport
+
+_SAMPLE = 256
+"""So many values of each tensor give a norm to within about 5 %."""
+_GOOD_ENOUGH = 0.5
+"""Fewer bits than the most have to leave at most this share of the workers' distance as error."""
+_FULL_BITS = 32
+
+
+class _Errors(NamedTuple):
+    """How far an estimate is from the mean, for each tensor.
+
+    Attributes:
+        error: The mean square of its error.
+        distance: The same of the workers themselves.
+        is_accurate: Whether it is closer to the mean than the workers are, and keeps zeros.
+    """
+
+    error: Tensor
+    distance: Tensor
+    is_accurate: Tensor
+
+
+@torch.inference_mode(False)  # a loaded reference may move to the GPU here, and rounds write it
+@torch.no_grad()
+def write_estimates(keeper: Keeper) -> set[int]:
+    """Write the accurate estimates to the parameters, and return the ids of those; collective."""
+    context = keeper.context
+    transport = context.transport
+    # Shards that hold the same tensor could get different estimates of it.
+    if transport.size == 1 or context.shards_overlap:
+        return set()
+    x = context.participants(keeper.state.moved).x
+    if not x.rows:
+        return set()
+    x.load()
+    compressor = keeper.state.model_compressor
+    if not isinstance(compressor, OneBit):  # other ranks may have one, and wait for this rank
+        compressor = OneBit()
+    gathered = transport.gather(_sample(x.rows).flatten(-2))
+    workers = gathered.view(transport.size, -1, _SAMPLE)
+    bits = MAX_BITS
+    if context.method.is_for_far_links:
+        bits = _agreed_bits(transport, x, workers, compressor.reference(x))
+    estimates = compressor.estimate_mean(transport, x, bits) if bits else []
+    if not estimates:
+        return set()
+    is_accurate = _check(transport, x, workers, estimates)
+    for row, estimate in compress(zip(x.rows, estimates, strict=True), is_accurate):
+        row.copy_(estimate)
+    x.store()
+    return set(map(id, compress(x.tensors, is_accurate)))
+
+
+def _agreed_bits(
+    transport: Transport, x: Buckets, workers: Tensor, reference: Sequence[Tensor] | None
+) -> int:
+    """Return the most bits that a rank asks for, or 0 if one has no use for a message."""
+    bits = 0
+    if reference is not None:
+        sizes = torch.tensor([row.shape[-1] for row in x.rows], dtype=torch.float64, device="cpu")
+        bits = _cheapest_bits(workers, _first_sample(reference), sizes)
+    for level in transport.levels():
+        of_ranks = gather_numbers(level, [bits])
+        bits = int(of_ranks.max()) if of_ranks.all() else 0
+    return bits
+
+
+def _cheapest_bits(workers: Tensor, reference: Tensor, sizes: Tensor) -> int:
+    """Return the bits that send the fewest bytes, with the tensors that would fail; 0 for fp32."""
+    costs = {0: _FULL_BITS * float(sizes.sum())}
+    for bits in range(1, MAX_BITS + 1):
+        found = _errors(workers, _rehearsal(workers, reference, bits))
+        kept = found.is_accurate
+        error, distance = (each[kept] @ sizes[kept] for each in (found.error, found.distance))
+        if bits == MAX_BITS or error <= _GOOD_ENOUGH**2 * distance:
+            costs[bits] = bits * float(sizes.sum()) + _FULL_BITS * float(sizes[~kept].sum())
+    return min(costs, key=costs.__getitem__)
+
+
+def _rehearsal(workers: Tensor, reference: Tensor, bits: int) -> Tensor:
+    """Return the estimate that the exchange makes of the samples, each of which is a block."""
+    stacked = StackedTransport(len(workers))
+    x = Buckets([reference.flatten().repeat(len(workers), 1)], stacked.batch)
+    compressor = OneBit()
+    compressor.encode(stacked, x, Part(), None)  # this takes the values as its reference
+    x.rows[0].copy_(workers.flatten(1))
+    (estimate,) = compressor.estimate_mean(stacked, x, bits)
+    return estimate[0].view_as(reference)
+
+
+def _errors(workers: Tensor, estimate: Tensor) -> _Errors:
+    """Compare the sample of an estimate with those of all workers."""
+    workers = workers.double()
+    mean = workers.mean(0)
+    error = (estimate - mean).square().mean(-1)
+    distance = (workers - mean).square().mean((0, -1))
+    keeps_zeros = ((workers != 0).any(0) | (estimate == 0)).all(-1)
+    return _Errors(error, distance, (error <= distance) & keeps_zeros)
+
+
+def _check(
+    transport: Transport, x: Buckets, workers: Tensor, estimates: Sequence[Tensor]
+) -> list[float]:
+    """Tell for each tensor whether its estimate is accurate; all ranks get the same answer.
+
+    Infinite values are not sent, so a tensor that has some fails.
+    """
+    is_finite = torch.stack([row.sum(dtype=torch.float32).isfinite().cpu() for row in x.rows])
+    verdicts = (_errors(workers, _first_sample(estimates)).is_accurate & is_finite).tolist()
+    for level in transport.levels():
+        of_ranks = gather_numbers(level, verdicts)
+        verdicts = of_ranks.all(0).tolist()
+    return verdicts
+
+
+def _first_sample(rows: Sequence[Tensor]) -> Tensor:
+    """Return one sample of values that all stacked workers share, shape ``(rows, _SAMPLE)``."""
+    return _sample(rows).view(-1, len(rows), _SAMPLE)[0]
+
+
+def _sample(rows: Sequence[Tensor]) -> Tensor:
+    """Return values at the same places on all ranks, in the shape ``batch + (rows, _SAMPLE)``."""
+    generator = torch.Generator("cpu").manual_seed(0)
+    shape = (*rows[0].shape[:-1], len(rows), _SAMPLE)
+    sample = torch.zeros(shape, dtype=torch.float32, device="cpu")
+    for row, values in zip(rows, sample.unbind(-2), strict=True):
+        if row.numel():
+            places = torch.randint(row.shape[-1], (_SAMPLE,), generator=generator, device="cpu")
+            values.copy_(row.index_select(-1, places.to(row.device)))
+    return sample

@@ -1,0 +1,83 @@
+"""``consensus-opt run --method auto``: the guarantees follow the method that the job chooses.
+
+Identical workers need none. So the supervisor is made only when the job takes local steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Protocol
+
+import torch
+
+from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.prefix.guarantees import supervisor as supervision
+from consensus_opt.prefix.guarantees.supervisor import Supervisor
+from consensus_opt.prefix.last_step import Followed, Training
+from consensus_opt.prefix.notices import say_on_rank_0
+
+
+class _Job(supervision.Job, Protocol):
+    training: Training
+
+
+class AutoFollower:
+    """Looks at the method after each step, when ``auto()`` has had its turn.
+
+    Args:
+        job: The job, which may fall back on quantized gradients.
+        optimizer: Its hook keeps this object alive.
+        followed: Has the optimizer's supervisor, once there is one.
+        make_supervisor: Makes that; collective.
+    """
+
+    def __init__(
+        self,
+        job: _Job,
+        optimizer: ConsensusOptimizer,
+        followed: Followed,
+        make_supervisor: Callable[[], Supervisor],
+    ) -> None:
+        self._job = job
+        self._followed = followed
+        self._make_supervisor = make_supervisor
+        self._has_stepped = False
+        self._clock = optimizer.clock
+        optimizer.register_step_post_hook(self._after_step)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _after_step(self, optimizer: Any, *_: Any) -> None:
+        only_accumulates = optimizer.clock == self._clock  # as DeepSpeed's engine may
+        if optimizer.method.auto is None or only_accumulates:
+            return
+        self._has_stepped = True
+        self._clock = optimizer.clock
+        optimizer._defer(partial(self._follow, optimizer, optimizer._keeper))
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _follow(self, optimizer: Any, keeper: object) -> None:
+        """``keeper`` is the one that has taken the step."""
+        if not self._job.options.has_local_steps:  # another optimizer has met an obstacle
+            optimizer.set_method(self._job.options.method)
+        supervisor = self._supervisor_for(optimizer)
+        if supervisor is not None and optimizer._keeper is not keeper:
+            supervisor.after_change()
+
+    def after_loading_workers(self, optimizer: ConsensusOptimizer) -> None:
+        """Follow a checkpoint, which may have brought local steps with it; collective."""
+        if (supervisor := self._supervisor_for(optimizer)) is not None:
+            supervisor.after_loading_workers()
+
+    def _supervisor_for(self, optimizer: ConsensusOptimizer) -> Supervisor | None:
+        """Return the supervisor, and make it if local steps have just begun; collective."""
+        if self._followed.supervisor is None and optimizer.workers.has_rounds:
+            log = optimizer.workers.monitor.log
+            if self._has_stepped:
+                log.start_note = ""  # the start line has been printed
+                supervisor = self._make_supervisor()
+                say_on_rank_0(f"The workers now take local steps. {log.start_note}".strip())
+            else:
+                supervisor = self._make_supervisor()
+            self._job.training.supervise(self._followed, supervisor)
+        return self._followed.supervisor

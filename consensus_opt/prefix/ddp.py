@@ -1,0 +1,243 @@
+"""``consensus-opt run`` under DistributedDataParallel: each DDP gets our communication hook.
+
+A reducer accepts only one hook, and the script may register its own after it has constructed the
+DDP. So each new DDP gets ours at once, and later registrations are redirected to it. When the first
+bucket arrives, our hook chooses how to average over all ranks.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from inspect import signature
+from typing import Any, NamedTuple
+
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.utils.weak import WeakIdKeyDictionary
+
+from consensus_opt.autotune.survey import small_probe
+from consensus_opt.backends.ddp_hook import HOOKS, DDPHook, find_hook
+from consensus_opt.gradient_sync.hook import connected_state, quantized_hook
+from consensus_opt.optimizer.connection import Connection
+from consensus_opt.patching import patched, wrap
+from consensus_opt.prefix.ddp_start import Construction, FirstGradients
+from consensus_opt.prefix.guarantees.obstacles import UNAVERAGED, UnaveragedParameters
+from consensus_opt.prefix.job import PrefixedJob
+from consensus_opt.prefix.options import Options
+
+_ALL_REDUCE = default_hooks.allreduce_hook
+_REPLACEABLE = (_ALL_REDUCE, default_hooks.fp16_compress_hook, default_hooks.bf16_compress_hook)
+"""The hooks that only compute a mean. Their state is a process group, or None for all ranks."""
+
+
+def install(job: PrefixedJob) -> Wrappers:
+    """Patch the construction of DDP, and torch's functions that register a hook with a reducer."""
+    wrappers = Wrappers(job)
+    wrap(DDP, "__init__", wrappers.construct)
+    wrap(DDP, "__setstate__", wrappers.construct)
+    wrap(DDP, "__getstate__", wrappers.pickle)
+    wrap(dist, "_register_comm_hook", wrappers.register)
+    wrap(dist, "_register_builtin_comm_hook", wrappers.register)
+    wrap(dist, "_broadcast_coalesced", wrappers.broadcast)
+    return wrappers
+
+
+class _CommHook(NamedTuple):
+    """The arguments of ``register_comm_hook``."""
+
+    state: Any
+    function: Any
+
+
+class PrefixedHook(DDPHook):
+    """Our hook of a DDP, which stands in for the one that the script may register.
+
+    Attributes:
+        have_met: Whether the construction of the DDP has synchronized the ranks.
+        began: The host's time at the end of that construction.
+        is_adopted: Whether its setting is that of a hidden optimizer.
+    """
+
+    def __init__(self, wrappers: Wrappers, ddp: DDP, have_met: bool) -> None:
+        super().__init__(ddp)
+        self.have_met = have_met
+        self.began = time.perf_counter()
+        self.is_adopted = False
+        self._has_request = False
+        self._wrappers = wrappers
+        self._requested = _CommHook(None, _ALL_REDUCE)
+        self._chosen: _CommHook | None = None
+        self._chosen_for: Options | None = None  # set while it waits for a hidden optimizer
+        self._first_gradients: FirstGradients | None = None
+        self._unaveraged = UnaveragedParameters(ddp._module_parameters)
+
+    @property
+    def is_taken(self) -> bool:
+        """Whether the script has registered a hook, or has given the DDP to a method of its own."""
+        is_set = self.worker_ranks is not None or self._across is not None
+        return self._has_request or (is_set and not self.is_adopted)
+
+    def request(self, hook: _CommHook | None) -> None:
+        """Record the hook that the script registers, and choose again at the next bucket.
+
+        None stands for a built-in hook, which is always replaced.
+        """
+        self._has_request = True
+        self._requested = hook or self._requested
+        self._forget_choice()
+        if self._own_hook():
+            self.across_ranks()
+
+    def _own_hook(self) -> str:
+        """Describe the script's hook if it does more than compute the mean of all ranks."""
+        state, function = self._requested
+        if function in _REPLACEABLE and dist.get_world_size(state) == dist.get_world_size():
+            return ""
+        return f"in a DDP with a hook of its own; do not register {function.__qualname__}"
+
+    @property
+    def obstacle(self) -> str:
+        """Why this DDP can take no method at all; empty if it can."""
+        return self._own_hook()
+
+    @property
+    def is_in_join(self) -> bool:
+        """Whether the script has entered DDP's ``join()``."""
+        return bool(self.ddp()._join_config.enable)
+
+    def _apply(self) -> None:
+        super()._apply()
+        if self._first_gradients is not None:
+            self._forget_choice()
+        if Connection.is_in_use:  # the setting comes from an optimizer of the script's own
+            self._wrappers.job.yield_to_script()
+
+    def all_reduce(self, bucket: Any) -> Any:
+        """Pass a bucket on to the chosen hook, and return its future."""
+        job = self._wrappers.job
+        if bucket.index() == 0 and self._chosen_for is not None and not self.is_adopted:
+            self._look_for_training(job)
+        if self._chosen is None:
+            self._chosen = self._choose()
+        state, function = self._chosen
+        return function(state, bucket)
+
+    def _forget_choice(self) -> None:
+        """Choose again at the next bucket; all ranks do so between the same two backward passes."""
+        self._chosen = None
+        if self._first_gradients is not None:
+            self._first_gradients.close()
+            self._first_gradients = None
+
+    def _look_for_training(self, job: PrefixedJob) -> None:
+        """While no optimizer has come, fall back if the parameters train without one."""
+        if job.options.has_local_steps and not Connection.is_in_use:
+            self._unaveraged.compare(needs_gradient=False)
+            if self._unaveraged.are_trained:
+                job.fall_back(UNAVERAGED)
+        if job.options is not self._chosen_for:
+            self._forget_choice()
+
+    def _choose(self) -> _CommHook:
+        """Return the hook that quantizes, or else the script's; collective."""
+        job = self._wrappers.job
+        self._chosen_for = None
+        if Connection.is_in_use or self._requested.function.__module__.startswith("consensus_opt."):
+            job.yield_to_script()
+            return self._requested
+        if self._own_hook():
+            job.step_aside(self._own_hook())
+            return self._requested
+        if job.options.has_local_steps:  # until a hidden optimizer routes the DDP
+            job.await_optimizer()
+            self._chosen_for = job.options
+            auto = job.options.method.auto
+            if not (job.options.method.follows_link or auto):
+                return self._requested
+            replica_size = job.agree_on_replica_size(self.have_met)
+            is_link_unknown = auto is not None and auto.link is None
+            self._first_gradients = FirstGradients(self.ddp(), replica_size, is_link_unknown)
+            return _CommHook(self._first_gradients, FirstGradients.average)
+        job.is_handled = True
+        replica_size = job.agree_on_replica_size(self.have_met)
+        quantized = connected_state(self.ddp(), job.options.method, replica_size, job.sinks())
+        connection = quantized._connection
+        connection.log.bandwidth = small_probe(connection, self.ddp()._module_parameters)
+        return _CommHook(quantized, quantized_hook)
+
+
+class Wrappers:
+    """The DDPs that span the whole job, and the wrappers of torch's functions that find them.
+
+    Attributes:
+        constructions: How many such DDPs there have been.
+        parameters: Its keys are their parameters.
+    """
+
+    def __init__(self, job: PrefixedJob) -> None:
+        self.job = job
+        self.constructions = 0
+        self.parameters: Any = WeakIdKeyDictionary()
+        self._construction: Construction | None = None
+
+    def holding(self, parameters: Sequence[Tensor]) -> list[PrefixedHook]:
+        """Return the hooks of the DDPs that average some of these parameters' gradients."""
+        wanted = set(map(id, parameters))
+        return [
+            each
+            for each in list(HOOKS.values())
+            if isinstance(each, PrefixedHook)
+            and wanted.intersection(map(id, getattr(each.ddp(), "_module_parameters", ())))
+        ]
+
+    def construct(
+        self, original: Callable[..., None], ddp: Any, /, *args: Any, **kwargs: Any
+    ) -> None:
+        """Construct or unpickle a DDP, and give it our hook if it spans the whole job."""
+        construction = (
+            Construction(ddp, self.job.announce_rank()) if dist.is_initialized() else None
+        )
+        with patched(self, _construction=construction):
+            original(ddp, *args, **kwargs)
+        ranks = ddp.process_group.size()
+        if ranks < dist.get_world_size():
+            self.job.has_unreported_subgroup = True
+        elif ranks > 1 and hasattr(ddp, "reducer") and not ddp._use_python_reducer:
+            arguments = signature(original).bind(ddp, *args, **kwargs).arguments
+            is_new = "module" in arguments  # __setstate__ has no such argument
+            self._add_hook(ddp, have_met=is_new and arguments.get("init_sync", True))
+
+    def _add_hook(self, ddp: Any, have_met: bool) -> None:
+        with suppress(RuntimeError):  # DDP's mixed_precision has registered a hook already
+            PrefixedHook(self, ddp, have_met)
+            self.constructions += 1
+            if self.job.options.has_local_steps:
+                self.parameters.update(dict.fromkeys(ddp._module_parameters))
+
+    def pickle(self, original: Callable[..., Any], ddp: Any) -> Any:
+        """Return a DDP's state with the script's settings, so that a copy averages gradients."""
+        hook = find_hook(ddp)
+        is_adopted = isinstance(hook, PrefixedHook) and hook.is_adopted
+        with patched(ddp, **(hook.scripts_settings if hook and is_adopted else {})):
+            return original(ddp)
+
+    def register(self, original: Callable[..., None], reducer: Any, *arguments: Any) -> None:
+        """Hand the script's first hook to ours. A second one gets torch's own error."""
+        hook = HOOKS.get(reducer)
+        if not isinstance(hook, PrefixedHook) or hook.is_taken:
+            original(reducer, *arguments)
+            return
+        is_builtin = len(arguments) != 2  # such a hook has no state
+        hook.request(None if is_builtin else _CommHook(*arguments))
+
+    def broadcast(self, original: Any, group: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
+        """Leave out of the constructor's broadcast what all ranks have already."""
+        if group.size() != dist.get_world_size():
+            return original(group, tensors, *args, **kwargs)
+        if self._construction is not None:
+            tensors = self._construction.to_broadcast(tensors, group)
+        return original(group, tensors, *args, **kwargs) if tensors else None

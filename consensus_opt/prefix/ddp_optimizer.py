@@ -1,0 +1,184 @@
+"""Local steps under ``consensus-opt run``, for a script with DistributedDataParallel.
+
+A DDP averages over all ranks until a hidden optimizer steps its parameters. So the first step costs
+one all-reduce, but a script whose updates we cannot take over never trains without any averaging.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any, cast
+from weakref import WeakKeyDictionary
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from consensus_opt.backends import ddp
+from consensus_opt.backends.route import Route
+from consensus_opt.backends.torch_distributed import TorchTransport
+from consensus_opt.gradient_sync.ddp import BucketHook
+from consensus_opt.gradient_sync.exchange import Exchange
+from consensus_opt.prefix.ddp import PrefixedHook, Wrappers
+from consensus_opt.prefix.guarantees.obstacles import JOINS, SHARES_PARAMETERS
+from consensus_opt.prefix.hidden_optimizer import HiddenOptimizer
+from consensus_opt.prefix.job import PrefixedJob
+from consensus_opt.prefix.models import find_model
+from consensus_opt.rounds.engine import Engine
+from consensus_opt.transports import HierarchicalTransport, Transport
+
+
+def adopt(job: PrefixedJob, wrappers: Wrappers, optimizer: Optimizer) -> HiddenOptimizer | None:
+    """Return a hidden optimizer if DDP holds some of these parameters; then it is collective."""
+    found = wrappers.holding(Engine(optimizer).parameters())
+    if not found:
+        return None
+    obstacles = [each.obstacle for each in found if each.obstacle]
+    if obstacles:
+        job.step_aside(obstacles[0])
+        return None
+    # Otherwise an earlier optimizer has left the workers apart, and a hidden one has to unite them.
+    if not any(each.is_routed for each in found):
+        if hasattr(optimizer, "consolidate_state_dict"):
+            job.fall_back(f"{type(optimizer).__name__} shards its state over all ranks")
+        if any(each.is_in_join for each in found):
+            job.fall_back(JOINS)
+        if job.options.has_local_steps and not _holds_same_parameters(job, optimizer, found):
+            job.fall_back(SHARES_PARAMETERS)
+        if not job.options.has_local_steps:
+            return None
+    return _OptimizerOfDDP(job, wrappers, optimizer, found)
+
+
+def _holds_same_parameters(
+    job: PrefixedJob, optimizer: Optimizer, found: list[PrefixedHook]
+) -> bool:
+    """Tell whether all ranks' optimizers hold the same parameters of these DDPs; collective."""
+    job.agree_on_replica_size(any(each.have_met for each in found))  # it names a missing rank
+    held = set(map(id, Engine(optimizer).parameters()))
+    parameters = (p for each in found for p in each.ddp()._module_parameters if p.requires_grad)
+    return job.is_same_on_all_ranks("".join(str(int(id(p) in held)) for p in parameters))
+
+
+def _modules(found: list[PrefixedHook]) -> list[nn.Module]:
+    """Return what these DDPs wrap. An optimizer must not keep a replaced DDP itself alive."""
+    modules = dict.fromkeys(each.ddp().module for each in found)
+    # replicate() gives its DDP only a list of parameters.
+    return [find_model(each) if isinstance(each, nn.ParameterList) else each for each in modules]
+
+
+class _Route(Route):
+    """Sets the hooks that the prefix has given to the DDPs around an optimizer's parameters."""
+
+    averages_whole_model = True
+
+    def __init__(self, engine: Engine, transport: Transport, group: Any) -> None:
+        super().__init__(transport)
+        self.hooks: WeakKeyDictionary[PrefixedHook, None] = WeakKeyDictionary()  # in their order
+        self._engine = engine
+        self._group = group
+        self._exchange: Exchange | None = None
+        self._has_taken_local_steps = False
+
+    def add(self, found: list[PrefixedHook]) -> None:
+        """Give these hooks the present setting too."""
+        for hook in found:
+            self.hooks[hook] = None
+            self._set(hook)
+
+    def within_worker(self) -> None:
+        self._exchange = None
+        self.add(list(self.hooks))
+
+    def across_workers(self, exchange: Exchange) -> None:
+        self._exchange = exchange
+        self.add(list(self.hooks))
+
+    def _set(self, hook: PrefixedHook) -> None:
+        parameters = set(map(id, self._engine.parameters()))
+        hook.release(parameters)
+        if hook.obstacle:
+            return
+        hook.is_adopted = True
+        if self._exchange is not None:
+            buckets = BucketHook()
+            buckets.serve(hook.ddp(), self._exchange, list(self.hooks).index(hook))
+            hook.across_workers(parameters, buckets.average, self._exchange.ranks)
+        elif hook.worker_ranks is None:
+            hook.within_worker(self._group)
+
+    def settle(self) -> None:
+        for hook in filter(lambda each: each.ddp() and not each.obstacle, self.hooks):
+            hook.connect_worker()
+
+    def broadcasts_buffers(self) -> bool:
+        settings = (each.scripts_settings for each in self.hooks)
+        return any(each.get("broadcast_buffers") for each in settings)
+
+    def obstacle(self) -> str:
+        return JOINS if any(each.ddp() and each.is_in_join for each in self.hooks) else ""
+
+    def after_step(self, spare_steps: Callable[[], int]) -> None:
+        self._has_taken_local_steps = True
+
+    def end_first_step(self) -> bool:
+        """Before any local step, DDP itself has averaged the gradients that our setting missed."""
+        have_run = [hook.end_first_step() for hook in self.hooks if not hook.obstacle]
+        return any(have_run) or not (have_run and self._has_taken_local_steps)
+
+
+class _Engine(Engine):
+    """Leaves the parameters outside of DDP rank-local, as they are without the prefix."""
+
+    def __init__(self, optimizer: Optimizer, wrappers: Wrappers, group: Any) -> None:
+        super().__init__(optimizer)
+        self._wrappers = wrappers
+        self._group = group
+
+    def route(self, transport: Transport) -> Route:
+        return _Route(self, transport, self._group)
+
+    def is_private(self, tensor: Tensor) -> bool:
+        is_trained = tensor.requires_grad or isinstance(tensor, nn.Parameter)
+        return super().is_private(tensor) or (
+            is_trained and tensor not in self._wrappers.parameters
+        )
+
+
+class _OptimizerOfDDP(HiddenOptimizer):
+    """Routes each DDP around its parameters, also those that are built later."""
+
+    def __init__(
+        self, job: PrefixedJob, wrappers: Wrappers, optimizer: Optimizer, found: list[PrefixedHook]
+    ) -> None:
+        replica_size = job.agree_on_replica_size(any(each.have_met for each in found))
+        timeout = ddp.job_timeout(nn.ModuleList(each.ddp() for each in found))
+        workers: Any = ddp.between_workers(None, replica_size, timeout)
+        transport: Transport = (
+            HierarchicalTransport(*workers.levels()) if workers else TorchTransport(None, timeout)
+        )
+        modules = _modules(found)
+        model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
+        engine = _Engine(optimizer, wrappers, workers.group if workers else None)
+        method = job.given_method
+        elapsed = time.perf_counter() - min(each.began for each in found)
+        super().__init__(job, optimizer, method, model=model, transport=transport, engine=engine)
+        self.workers.monitor.began -= elapsed  # the first pass has preceded this optimizer
+        self._wrappers = wrappers
+        self._constructions = wrappers.constructions
+        self._route = cast(_Route, self.workers.route)
+        self._route.add(found)
+        self.register_step_pre_hook(self._before_step)
+
+    def _before_step(self, *_: Any) -> None:
+        workers = self.workers
+        if self._constructions != self._wrappers.constructions:
+            self._constructions = self._wrappers.constructions
+            found = self._wrappers.holding(workers.engine.parameters())
+            rebuilt = [each for each in found if each not in self._route.hooks]
+            self._route.add(rebuilt)
+            if rebuilt:  # its constructor has given all workers the weights of rank 0
+                self.models.extend(each for each in _modules(rebuilt) if each not in self.models)
+                workers.inventory.keep_local([])  # it may hold more parameters now
+                self.reset_memory()
+                workers.expect_averaged_gradients()

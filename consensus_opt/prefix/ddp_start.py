@@ -1,0 +1,86 @@
+"""Spares a slow link the two copies of the model with which DistributedDataParallel starts.
+
+Its constructor broadcasts the weights, and it averages the gradients of the first step, which comes
+before a hidden optimizer can take over.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from consensus_opt.backends.ddp import between_workers
+from consensus_opt.backends.replica_size import ReplicaSize
+from consensus_opt.backends.torch_distributed import TorchTransport
+from consensus_opt.compression.checksums import checksum
+from consensus_opt.gradient_sync.ddp import BucketHook
+from consensus_opt.gradient_sync.exchange import FRUGAL_PASSES, Exchange
+from consensus_opt.methods.recipes import quantized_gradients
+from consensus_opt.transports.tensors import can_be_averaged
+
+
+class Construction:
+    """A DDP whose constructor runs; ``store`` reaches all ranks of the job."""
+
+    def __init__(self, ddp: Any, store: Any) -> None:
+        self._ddp = ddp
+        self._store = store
+        store.compare_set(_key(dist.get_rank()), "", "1")  # unlike set(), it waits for the store
+
+    def to_broadcast(self, tensors: Sequence[Tensor], group: Any) -> Sequence[Tensor]:
+        """Return those of these tensors that some rank of the job lacks; collective.
+
+        A rank that was started without the command would not compare them. DDP has just compared
+        the ranks' shapes, so by now all see the same keys, unless it delays some all-reduces.
+        """
+        keys = [_key(rank) for rank in range(group.size())]
+        if getattr(self._ddp, "_delay_all_reduce_params", None) or not self._store.check(keys):
+            return tensors
+        return unequal(tensors, group)
+
+
+def _key(rank: int) -> str:
+    return f"ddp/{rank}"
+
+
+def unequal(tensors: Sequence[Tensor], group: Any, device: Any = None) -> list[Tensor]:
+    """Return the tensors that may differ between the ranks of a group; collective."""
+    compared = [each for each in tensors if _can_be_compared(each)]
+    if not compared:
+        return list(tensors)
+    own = torch.stack([checksum(each).to(device or compared[0].device) for each in compared])
+    rows = [torch.empty_like(own) for _ in range(group.size())]
+    dist.all_gather(rows, own, group)
+    are_equal = (torch.stack(rows) == own).all(0).tolist()
+    equal = {id(each) for each, is_equal in zip(compared, are_equal, strict=True) if is_equal}
+    return [each for each in tensors if id(each) not in equal]
+
+
+def _can_be_compared(tensor: Tensor) -> bool:
+    return can_be_averaged(tensor) and not (tensor.is_meta or hasattr(tensor, "placements"))
+
+
+class FirstGradients:
+    """Averages a DDP's buckets as ``quantized_gradients()`` does; making one is collective."""
+
+    def __init__(self, ddp: Any, replica_size: ReplicaSize, is_frugal: bool) -> None:
+        workers = between_workers(None, replica_size, None)
+        self._exchange = Exchange.of(quantized_gradients())
+        values = sum(each.numel() for each in ddp._module_parameters if each.requires_grad)
+        self._exchange.frugal_values = FRUGAL_PASSES * values if is_frugal else 0
+        self._exchange.connect(workers or TorchTransport())
+        self._exchange.open()
+        self._buckets = BucketHook()
+        self._buckets.serve(ddp, self._exchange)
+
+    def average(self, bucket: Any) -> Any:
+        """Start to average a bucket, and return its future."""
+        return self._buckets.average(bucket)
+
+    def close(self) -> None:
+        """Close the connections; all ranks call it between two backward passes."""
+        self._exchange.close()

@@ -1,0 +1,154 @@
+"""``consensus-opt run`` under DeepSpeed: ``deepspeed.initialize`` gets a ``"consensus"`` block.
+
+A configuration that has the block already keeps it. The adapter is imported only when the script
+creates an engine.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch.distributed as dist
+
+from consensus_opt.backends.replica_size import ranks_per_worker
+from consensus_opt.integrations.autopatch import block
+from consensus_opt.integrations.autopatch.deepspeed import INITIALIZE
+from consensus_opt.methods import Method
+from consensus_opt.patching import after_import, wrap
+from consensus_opt.prefix.deepspeed_norm import EngineNorm
+from consensus_opt.prefix.deepspeed_weights import register_load_hook, supervise_engine, weights_of
+from consensus_opt.prefix.guarantees.obstacles import READS_MASTERS
+from consensus_opt.prefix.job import PrefixedJob
+from consensus_opt.prefix.notices import say_on_rank_0
+
+if TYPE_CHECKING:
+    from consensus_opt.prefix.deepspeed_memory import Workers
+
+_SAVES_MEAN = "The workers' models differ. Trainer evaluates and exports their mean."
+_SAVES_OWN = (
+    "The workers' models differ, and what the application evaluates or exports on rank 0 is worker "
+    "0's. To export their mean, add --total-steps {} to consensus-opt run, so that the last step "
+    "averages them. DeepSpeed's checkpoints hold all workers, and "
+    "consensus_opt.integrations.deepspeed.mean_state_dict(folder) also returns their mean."
+)
+
+
+def install(job: PrefixedJob) -> None:
+    """Handle the calls of ``deepspeed.initialize``, which importing the package has wrapped."""
+    INITIALIZE.handle_with(partial(_initialize, job))
+    reads = partial(_read_masters, job)
+    after_import("deepspeed.utils", lambda utils: wrap(utils, "safe_get_full_fp32_param", reads))
+
+
+def _read_masters(job: PrefixedJob, original: Any, param: Any) -> Any:
+    """The common model takes the place of the model's weights, and not of their masters."""
+    for each in list(job.script.common_models):
+        each.obstacle = READS_MASTERS
+    return original(param)
+
+
+def _initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
+    """Create an engine; collective. ``plain`` passes the script's call to DeepSpeed unchanged."""
+    from consensus_opt.integrations.deepspeed import consensus_of, start
+    from consensus_opt.integrations.deepspeed.library import init_distributed
+
+    config = block.read_config(arguments)
+    has_block = block.is_given(arguments)
+    if has_block and block.is_disabled(config):
+        job.step_aside('under DeepSpeed, because the block says "enabled": false')
+    trains = arguments.get("optimizer") is not None or block.at(config, "optimizer.type")
+    if not trains or block.is_disabled(config):
+        return start(arguments) if has_block else plain()
+
+    init_distributed(arguments)
+    replica_size = job.agree_on_replica_size(have_met=False)
+    if has_block:
+        job.yield_to_block()
+        return _start_with_scripts_block(job, arguments)
+    if dist.get_world_size() == 1:
+        return plain()
+    size = ranks_per_worker(replica_size, dist.get_world_size())
+    try:
+        _check(arguments, config, job.options.method)
+        workers = _workers(job, arguments, config, size)
+    except (ImportError, ValueError) as error:
+        job.step_aside(f"under DeepSpeed: {error}")
+        return plain()
+
+    config[block.BLOCK] = {"method": job.options.method, "replica_size": workers.size}
+    job.is_handled = True
+    with block.only_config(arguments):
+        result = start(arguments | {"config": config}, _is_scripts_own=False)
+    optimizer = consensus_of(result[0])
+    log = optimizer.workers.monitor.log
+    log.start_note = f"{workers.note} {log.start_note}".strip()
+    engine = result[0]
+    if job.options.has_local_steps:
+        EngineNorm(engine, optimizer)
+    job.follow(
+        optimizer,
+        weights=weights_of(engine, optimizer),
+        on_supervised=lambda: supervise_engine(engine, job.script),
+        register_load_hook=lambda hook: register_load_hook(engine, job.script, hook),
+    )
+    return result
+
+
+def _workers(
+    job: PrefixedJob, arguments: dict[str, Any], config: dict[str, Any], size: int
+) -> Workers:
+    """Enlarge the default workers until they hold the model, or raise ValueError; collective."""
+    from consensus_opt.integrations.deepspeed import config as configuration
+    from consensus_opt.integrations.deepspeed import library
+    from consensus_opt.integrations.deepspeed.memory import TrainingState, smallest_room
+    from consensus_opt.prefix.deepspeed_memory import Workers, choose
+
+    world = dist.get_world_size()
+    is_given = job.options.replica_size is not None
+    if not is_given:
+        size = math.lcm(size, configuration.expert_ranks(arguments["model"]))
+        if size >= world:
+            raise ValueError(
+                f"a worker holds all experts, which takes all {world} ranks; use a smaller ep_size"
+            )
+    if size == world or not configuration.zero_stage(config):
+        return Workers(size)
+    library.select_device(arguments)
+    own = TrainingState.of(arguments["model"], arguments.get("optimizer"), config)
+    states = library.all_gather(own, TrainingState)
+    room = smallest_room()
+    return choose(states[0], room, job.options.method, world, size, is_given)
+
+
+def _start_with_scripts_block(job: PrefixedJob, arguments: dict[str, Any]) -> Any:
+    """Create the engine. If its workers will differ, say which model the application exports."""
+    from consensus_opt.integrations.deepspeed import consensus_of, start
+
+    result = start(arguments)
+    optimizer = consensus_of(result[0])
+    is_trainer = "consensus_opt.integrations.huggingface" in sys.modules
+    has_line = is_trainer or job.options.total_steps is None
+    if has_line and optimizer.workers.has_rounds:
+        steps = optimizer.total_steps or "N"
+        say_on_rank_0(_SAVES_MEAN if is_trainer else _SAVES_OWN.format(steps))
+    job.follow_block(optimizer, names_saved_model=not has_line)
+    return result
+
+
+def _check(arguments: dict[str, Any], config: dict[str, Any], method: Method) -> None:
+    """Raise what the adapter would raise for this method, without creating an engine."""
+    from consensus_opt.integrations.deepspeed import config as configuration
+    from consensus_opt.integrations.deepspeed.library import check_version
+
+    check_version()
+    block.consensus({block.BLOCK: {"method": method}})
+    configuration.check_model(*map(arguments.get, ("model", "mpu", "mesh_param")))
+    configuration.check_optimizer(arguments.get("optimizer"), arguments.get("lr_scheduler"), config)
+    if method.keeps_workers_identical:
+        configuration.check_quantized(config, arguments["model"])
+        configuration.check_exchange(config, arguments["model"])
+    configuration.engine_config(config, workers=1, optimizer=None)  # raises for refused settings

@@ -1,0 +1,539 @@
+"""Surrounds the steps of an optimizer with local steps, for a script that knows nothing of them.
+
+Every few steps each rank sends a ``Report`` in the background, and reads those of all ranks some
+steps later. All that the ranks must do together follows from reports: skipping a step, broadcasting
+buffers, and falling back on identical workers.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import deque
+from collections.abc import Callable, Collection
+from functools import partial
+from itertools import count
+from typing import Any, NamedTuple, Protocol
+
+import torch
+from torch import Tensor
+
+from consensus_opt.compression.parameters.mixing import transfers
+from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.optimizer.connection import Connection
+from consensus_opt.patching import WeakHook, patched
+from consensus_opt.prefix.guarantees import obstacles
+from consensus_opt.prefix.guarantees.averages import MovingAverages
+from consensus_opt.prefix.guarantees.bad_steps import BadSteps
+from consensus_opt.prefix.guarantees.buffers import BroadcastBuffers
+from consensus_opt.prefix.guarantees.channel import Channel, Connect, Message, connect_watched
+from consensus_opt.prefix.guarantees.common_model import CommonModel
+from consensus_opt.prefix.guarantees.norms import NORMS
+from consensus_opt.prefix.guarantees.script import ScriptHooks
+from consensus_opt.prefix.guarantees.setup import start_common_model
+from consensus_opt.prefix.guarantees.statistics import Statistics, find_slots
+from consensus_opt.prefix.guarantees.step_hooks import LateHooks
+from consensus_opt.prefix.guarantees.watchdog import Watchdog
+from consensus_opt.prefix.guarantees.weights import Weights
+from consensus_opt.prefix.notices import say_on_rank_0
+from consensus_opt.prefix.options import Options
+from consensus_opt.rounds.agreement.handshake import Call
+from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.pipeline import Pipeline
+from consensus_opt.transports.tensors import without_autocast
+
+_LEAST_TRAVEL, _MOST_TRAVEL = 2, 16
+"""A report is read a period of the method after it was sent, but within these steps."""
+_REPORT_INTERVAL = 4
+"""A report takes about 0.6 ms of a CPU. A loss scale that is too high is found out only by one."""
+_STATISTICS_INTERVAL = 8
+"""The steps between two means of the running statistics."""
+_AVERAGES_INTERVAL = 16
+"""The steps between two checksums of the moving averages."""
+_UNSEEN_PASSES = 3
+"""One or two may come before a gradient has shown which uses of the weights train."""
+_STALE_SHARE = 1 / 16
+"""Early in training, what is refreshed only at times may be this share of the steps old."""
+_NUMBERS = count()
+"""They identify the optimizers of a job."""
+
+
+class Job(Protocol):
+    """What a supervisor needs of ``PrefixedJob``."""
+
+    options: Options
+    script: ScriptHooks
+
+    def fall_back(self, reason: str) -> None: ...
+
+
+class Report(NamedTuple):
+    """What a rank tells all others; when they are read, each field has a value for each rank."""
+
+    is_present: Any = 1
+    has_bad_gradient: Any = 0
+    obstacle: Any = 0
+    trains_unaveraged: Any = 0
+    written: Any = 0
+    averages: Any = 0
+    has_written_buffer: Any = 0
+    buffers: Any = 0
+
+
+class Supervisor:
+    """Keeps the guarantees for one optimizer, whose hooks keep it alive; making it is collective.
+
+    Attributes:
+        number: Identifies it among those of the job.
+        may_skip: Tells whether the script can skip the next step, and still reach its last one.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        optimizer: ConsensusOptimizer,
+        connect: Connect,
+        weights: Weights,
+    ) -> None:
+        self.number = next(_NUMBERS)
+        self.optimizer = optimizer
+        self.may_skip: Callable[[], bool] = lambda: True
+        self._job = job
+        self._script = job.script
+        self._workers = workers = optimizer.workers
+        self._connect = connect = partial(connect_watched, workers, connect)
+        self._channel = Channel(connect)
+        self._reports: deque[tuple[int, Message]] = deque()  # each with the step of its start
+        period = getattr(optimizer.method.timing, "period", 1)
+        self._travel = min(max(period, _LEAST_TRAVEL), _MOST_TRAVEL)
+        self._steps = 0
+        self._first_step = 1  # of the present method
+        self._reported_at = 0
+        self._refreshed_at = 0
+        self._is_stepping = False
+        self._is_superseded = False
+        self._is_paused = False
+        self._ends_skip = False
+        self._passes = 0  # the script's training passes, until the last step
+        self._steps_without_pass = 0
+        self._averages = MovingAverages(job.script.trained)
+        self._averages_at = 0
+        self._late_hooks = LateHooks()
+        self.bad_steps = BadSteps(workers)
+        self._buffers = BroadcastBuffers(workers.inventory)
+        self._update = obstacles.UpdateWatch(
+            workers.engine.base_optimizer, job.script.collectives, _ranks_of_worker(workers)
+        )
+        self._unaveraged = obstacles.UnaveragedParameters()
+        self._master_copies: obstacles.MasterCopies | None = None
+        self._held: object = None
+        self._known_trained = 0
+        ranks = self._channel.transport
+        statistics = Statistics(find_slots(workers.inventory, ranks), connect)
+        self.common_model = CommonModel(optimizer, weights, statistics)
+        self._obstacle = start_common_model(optimizer, self.common_model, ranks)
+        weakref.finalize(self, WeakHook(self.common_model.outlive_optimizer)).atexit = False
+        workers.monitor.checks_unaveraged = False
+        self._script.listeners[self] = None
+        NORMS.supervisors[self] = None
+        self._script.common_models[self.common_model] = None
+        store = self._channel.transport.store
+        self._watchdog = Watchdog(job.script.collectives, store, *self._channel.place)
+        self._add_hooks(optimizer)
+
+    def _add_hooks(self, optimizer: Any) -> None:
+        hook = optimizer.register_step_pre_hook(self._before_step)
+        optimizer._optimizer_step_pre_hooks.move_to_end(hook.id, last=False)  # before any reader
+        optimizer.register_step_post_hook(self._after_step)
+        optimizer._on_risk = self._fall_back_at_risk
+        optimizer._after_all = self._after_all
+        self._workers.before_handshake = self._script.hide
+        optimizer.register_load_state_dict_pre_hook(lambda *_: self._script.show(lambda _: True))
+        optimizer.register_load_state_dict_post_hook(lambda _: self.common_model.forget())
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the optimizer takes local steps, and no other has taken over its parameters."""
+        return self._workers.has_rounds and not (self._is_superseded or Connection.is_in_use)
+
+    @property
+    def channel(self) -> Channel:
+        """It reaches all ranks beside the rounds."""
+        return self._channel
+
+    @property
+    def _is_first_step(self) -> bool:
+        return self._steps == self._first_step
+
+    # ------------------------------------------------------------------ a backward pass
+
+    def before_backward(self) -> None:
+        self.bad_steps.before_backward()
+
+    @without_autocast()
+    def after_backward(self) -> None:
+        self.bad_steps.after_backward()
+        self._script.has_shown_nan |= self.bad_steps.is_due
+        self._unaveraged.compare()
+
+    def note_collective(self, arguments: list[Any], ranks: Collection[int]) -> None:
+        self._update.note_transfer(arguments, ranks, self._workers.engine.parameters)
+
+    # ------------------------------------------------------------------ a step
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @without_autocast()
+    def _before_step(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self._is_stepping = self._workers.engine.begin_step()
+        if not self._is_stepping:
+            return
+        self._script.hide()
+        if self._master_copies is not None:
+            with patched(optimizer, _is_stepping=False):  # no other hook has run yet
+                self._master_copies.make_identical(optimizer, self._script.trained)
+            self._master_copies = None
+        if not self._workers.has_rounds:
+            return
+        self._claim_parameters()
+        if not self._workers.engine.weights():  # DeepSpeed has yet to copy what a hook writes
+            for each in optimizer, optimizer.inner:
+                self._late_hooks.postpone(each)
+        self._update.begin_step()
+        self.common_model.before_step()
+        has_closure = any(map(callable, (*args[1:], *kwargs.values())))
+        self._ends_skip = self.bad_steps.is_due
+        if self._ends_skip:
+            self.bad_steps.skip_update()
+        elif not has_closure:
+            self._check_gradients()
+
+    def _check_gradients(self) -> None:
+        """Check what no backward pass has, and after a bad step wait for the other ranks' word."""
+        bad_steps = self.bad_steps
+        is_known = False
+        if not bad_steps.has_seen_backward:
+            is_known = bool(vars(self.optimizer).get("found_inf"))  # to the scalers of all ranks
+            bad_steps.clear(is_reported=not is_known)
+        elif self._script.has_shown_nan:  # clipping may have spread it from another optimizer
+            bad_steps.clear(is_reported=False)
+        if bad_steps.is_alert and not is_known:
+            self._report(waits=True)
+            self._ends_skip = bad_steps.is_due and bad_steps.skip_update()
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @without_autocast()
+    def _after_step(self, *_: Any) -> None:
+        if not self._is_stepping:
+            return
+        self._steps += 1
+        NORMS.after_step()
+        self._script.note_step()
+        passes = self._script.passes.count
+        self._steps_without_pass = (self._steps_without_pass + 1) * (passes == self._passes)
+        self._passes = passes
+        if not self._workers.has_rounds:
+            self.common_model.note_equal()
+            return
+        has_waited = self._ends_skip or not self.bad_steps.is_alert
+        self.bad_steps.after_step(self._ends_skip)
+        if self._is_first_step or not (has_waited or self.bad_steps.is_due):
+            self._report(waits=True)
+        elif not self.bad_steps.is_alert:
+            self._report(waits=False)
+        self._follow_buffer_rule()
+        self._obstacle = self._obstacle or self._workers.route.obstacle()
+        if self._obstacle or not self._job.options.has_local_steps:
+            self.optimizer._defer(self._fall_back)
+        else:
+            self._refresh_common_model()
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _after_all(self) -> None:
+        self._script.watch()
+        self._late_hooks.run()
+
+    def _claim_parameters(self) -> None:
+        """Tell the others which parameters this optimizer trains, and find those that none does."""
+        script = self._script
+        held = self._workers.inventory.shared()
+        if held is not self._held or self._is_superseded:
+            self._held = held
+            self._is_superseded = False
+            weights = (each for each in self._workers.engine.weights() if each.requires_grad)
+            script.trained.update(dict.fromkeys([*held.values(), *weights]))
+            for other in list(script.listeners):
+                if other is not self:
+                    other.yield_parameters(set(map(id, held.values())))
+            for common_model in list(script.common_models):
+                if common_model is not self.common_model:
+                    common_model.retire_if_within(held.values())
+        if self._known_trained != len(script.trained):
+            self._known_trained = len(script.trained)
+            candidates = [p for p in self._averaged_parameters() if p not in script.trained]
+            self._unaveraged = obstacles.UnaveragedParameters(candidates)
+
+    def _averaged_parameters(self) -> list[Tensor]:
+        """Return the other parameters that the plain library would keep equal on all ranks."""
+        workers = self._workers
+        if workers.route.averages_whole_model:
+            return list(workers.inventory.untrained().values())
+        if any(True for model in self.optimizer.models for _ in model.parameters()):
+            return []
+        # The optimizer holds no parameter of any module, so it may hold their master copies.
+        return [p for module in self._script.trained_modules for p in module.parameters()]
+
+    def yield_parameters(self, held: set[int]) -> None:
+        """Stop checking gradients, if a later optimizer holds all parameters of this one."""
+        self._is_superseded |= held.issuperset(map(id, self._workers.parameters().tensors))
+
+    # ------------------------------------------------------------------ reports
+
+    def _interval(self, shortest: float, longest: float) -> float:
+        return max(shortest, min(self._steps * _STALE_SHARE, longest))
+
+    def _report(self, waits: bool) -> None:
+        """Send a report if it is due, and read the old ones; if it ``waits``, send and read all."""
+        if self._is_paused:
+            return
+        interval = self._interval(self._travel // 2, _REPORT_INTERVAL)
+        own = self._send() if waits or self._steps >= self._reported_at + interval else None
+        is_bad = False
+        while self._reports and not self._is_paused:
+            sent_at, message = self._reports[0]
+            if not (waits or is_bad or self._steps >= sent_at + self._travel):
+                break
+            self._reports.popleft()
+            is_bad |= self._read(message)
+        if own is not None:  # only if all ranks have written a buffer, do all read this one now
+            self._buffers.may_differ |= all(self._wait_for(own).has_written_buffer)
+        if waits or is_bad:
+            self.bad_steps.is_alert = is_bad
+        if is_bad:
+            self.common_model.statistics.repair()
+            self.bad_steps.is_due = self.may_skip()
+
+    def _send(self) -> Message | None:
+        """Start this rank's report, and return its message if it tells of a written buffer."""
+        follows_ddp = bool(self._workers.route.broadcasts_buffers())
+        report = Report(
+            has_bad_gradient=self.bad_steps.take_report(),
+            obstacle=obstacles.REPORTED.index(self._own_obstacle()),
+            trains_unaveraged=self._unaveraged.are_trained,
+            written=self.common_model.written,
+            averages=self._checksum_of_averages(),
+            has_written_buffer=follows_ddp and self._buffers.take_new_write(),
+            buffers=self._buffers.checksum() if follows_ddp else 0,
+        )
+        message = self._start_gather(report)
+        self._reports.append((self._steps, message))
+        self._reported_at = self._steps
+        return message if report.has_written_buffer else None
+
+    def _start_gather(self, report: Report) -> Message:
+        """The gradient norms travel behind each report."""
+        return self._channel.start_gather([*report, *NORMS.take_report()])
+
+    def _own_obstacle(self) -> str:
+        if self._update.has_communicated:
+            return obstacles.COMMUNICATES
+        if max(self._steps_without_pass, self._script.passes.compiled) >= _UNSEEN_PASSES:
+            return obstacles.HIDES_PASS
+        return self.common_model.obstacle
+
+    def _checksum_of_averages(self) -> Any:
+        if self._steps < self._averages_at + self._interval(1, _AVERAGES_INTERVAL):
+            return 0
+        self._averages_at = self._steps
+        script = self._script
+        others = [each for each in script.other_modules if each not in script.trained_modules]
+        return self._averages.checksum([*self.optimizer.models, *others])
+
+    def _find_obstacle(self, reports: Report) -> str:
+        """Under gossip the script knows that the ranks differ."""
+        found = {obstacles.REPORTED[each] for each in reports.obstacle}
+        if obstacles.COMMUNICATES in found:
+            return obstacles.COMMUNICATES
+        if any(reports.trains_unaveraged):
+            return obstacles.UNAVERAGED
+        if self.optimizer.method.topology is not None:
+            return ""
+        size = len(_ranks_of_worker(self._workers))  # each of them may hold another shard
+        if reports.written[size:] != reports.written[:-size]:
+            return obstacles.WRITES_DIFFER
+        if all(reports.averages) and reports.averages[size:] != reports.averages[:-size]:
+            return obstacles.AVERAGES_DIFFER
+        return max(found)
+
+    def _read(self, message: Message) -> bool:
+        """Draw the conclusions from all ranks' reports; tell whether one had a bad gradient."""
+        reports = self._wait_for(message)
+        if not all(reports.is_present):
+            self._is_paused = True
+            return False
+        NORMS.read(message()[:, len(reports) :])
+        self._buffers.may_differ = len(set(reports.buffers)) > 1
+        self._obstacle = self._obstacle or self._find_obstacle(reports)
+        if any(reports.has_bad_gradient):
+            say_on_rank_0(
+                f"By step {self._workers.clock}, rank {reports.has_bad_gradient.index(1)} had a "
+                "gradient that was not finite, and has dropped it. All ranks skip one of the next "
+                "steps in its place, whose gradients are NaN. Further ones are not reported.",
+                topic="bad step",
+            )
+        return any(reports.has_bad_gradient)
+
+    def _wait_for(self, message: Message) -> Report:
+        return Report(*message()[:, : len(Report._fields)].T.tolist())
+
+    def exchange_norms(self) -> None:
+        """Wait for the ranks' gradient norms, in a step that has no earlier ones; collective."""
+        if not self._is_paused:
+            self._read(self._start_gather(Report()))
+
+    def _follow_buffer_rule(self) -> None:
+        rule = self._workers.route.broadcasts_buffers()
+        self.optimizer.mean_model.other_buffers = "local" if rule is False else "rank 0"
+        if rule and (self._buffers.may_differ or self._is_first_step):
+            self._buffers.broadcast(self._channel.transport)
+
+    # ------------------------------------------------------------------ the common model
+
+    def _refresh_common_model(self) -> None:
+        """Give it the values of this step; what takes a message is refreshed only at times."""
+        statistics = self.common_model.statistics
+        interval = self._interval(self._travel, _STATISTICS_INTERVAL)
+        is_due = self._is_first_step or self._steps >= self._refreshed_at + interval
+        if is_due:
+            self._refreshed_at = self._steps
+        if is_due and not self._is_paused:
+            statistics.send(self._steps)
+            if self._is_first_step:
+                statistics.receive()
+        self.common_model.after_step(self._workers, self._steps, is_due)
+
+    def after_loading_workers(self) -> None:
+        """Follow a checkpoint with the weights of all workers; collective.
+
+        A script loads one to resume, or to return to its best model, and may evaluate it at once.
+        """
+        workers = self._workers
+        common_model = self.common_model
+        if self._obstacle or not (self.is_active and (self._steps or workers.clock)):
+            return
+        common_model.forget()
+        common_model.statistics.note()
+        common_model.statistics.send(self._steps)
+        common_model.statistics.receive()
+        common_model.renew(workers, self._steps)
+        if not common_model.lacks_mean:
+            return
+        if not obstacles.workers_differ(workers):  # after the last step, the reference is older
+            common_model.use_mean(self._copy_of_weights().rows)
+        elif not common_model.has_values and (self._steps or workers.method.topology is None):
+            self.use_true_mean()
+
+    @torch.inference_mode(False)
+    @torch.no_grad()
+    def _copy_of_weights(self) -> Buckets:
+        x = self._workers.parameters()
+        x.load()
+        return x.like([row.clone() for row in x.rows])
+
+    @torch.inference_mode(False)
+    @torch.no_grad()
+    def use_true_mean(self) -> None:
+        """Let the true mean be the common model until the next step; collective."""
+        workers = self._workers
+        common_model = self.common_model
+        is_wanted = self.is_active and workers.method.exact_mean and not self._is_paused
+        if not (is_wanted and common_model.lacks_mean):
+            return
+        workers.handshake(Call.AVERAGED)
+        with workers.guard.hold():
+            mean = self._copy_of_weights()
+            Pipeline(transfers(workers.transport, mean, None), workers.transport.window).wait()
+            common_model.statistics.send(self._steps)
+            common_model.statistics.receive()
+        common_model.use_mean(mean.rows)
+
+    # ------------------------------------------------------------------ identical workers
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @without_autocast()
+    def _fall_back(self) -> None:
+        """Go on with the identical workers of quantized gradients; collective."""
+        workers = self._workers
+        self._job.fall_back(self._obstacle)
+        self.common_model.statistics.repair()
+        shares_work = self._obstacle == obstacles.COMMUNICATES and workers.engine.lr() > 0
+        if shares_work and not obstacles.workers_differ(workers):
+            workers.declare_identical()  # a rank's state is that of its share, and has no mean
+        self.optimizer.set_method(self._job.options.method)
+        self._averages.make_identical(workers)
+        if self._obstacle == obstacles.UNAVERAGED:
+            self._master_copies = obstacles.MasterCopies(self._unaveraged.trained)
+        self._obstacle = ""
+        self.common_model.note_equal()
+
+    def _fall_back_at_risk(self, reason: str) -> None:
+        """Fall back because the optimizer has found that streaming would lose; collective."""
+        self._obstacle = self._obstacle or reason
+        self._drain()
+        self._fall_back()
+
+    def after_change(self) -> None:
+        """Follow a new method of ``auto()``; the old one's common values are gone. Collective."""
+        self._drain()
+        self._first_step = self._steps + 1
+        if not self._workers.has_rounds:
+            self.common_model.note_equal()
+            return
+        self.common_model.forget()
+        self.common_model.mean.withdraw()
+        self._buffers.may_differ = True  # DDP would have broadcast them in the next pass
+        self._follow_buffer_rule()
+
+    # ------------------------------------------------------------------ hvd.join()
+
+    def before_join(self) -> None:
+        """Tell the ranks that still have data to send no more reports."""
+        self.common_model.mean.stop_stepping()
+        self.common_model.statistics.repair()
+        if self._channel.goes_through_horovod:  # Horovod's join must not begin beside a message
+            self._drain()
+        elif not self._is_paused:
+            self._reports.append((self._steps, self._start_gather(Report(is_present=0))))
+
+    def after_join(self, steps: list[int]) -> None:
+        """Go on together, given the ``steps_taken`` of all ranks; collective."""
+        if len(set(steps)) == 1:
+            self._drain()
+        else:
+            self._channel.close()
+            self._channel = Channel(self._connect)
+            self._reports.clear()
+            NORMS.restart()
+            self.common_model.statistics.restart(self._connect)
+            self._steps = max(steps)
+            self._reported_at = 0
+            self._refreshed_at = 0
+            self.bad_steps.after_step(ends_skip=True)
+            self.bad_steps.is_alert = False
+        self._is_paused = False
+        self.common_model.renew(self._workers, self._steps)
+
+    @property
+    def steps_taken(self) -> int:
+        """The steps that this rank has taken with the optimizer."""
+        return self._steps
+
+    def _drain(self) -> None:
+        while self._reports:
+            _, message = self._reports.popleft()
+            message()
+        self.common_model.statistics.receive()
+
+
+def _ranks_of_worker(workers: Any) -> set[int]:
+    *inside, across = workers.transport.levels()
+    parts = [each for each in (*inside, workers.shards) if each.size > 1]
+    return {across.job_ranks[across.rank], *(rank for each in parts for rank in each.job_ranks)}

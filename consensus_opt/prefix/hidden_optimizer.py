@@ -1,0 +1,182 @@
+"""Under ``consensus-opt run``, a hidden ConsensusOptimizer takes the steps of the script's own.
+
+It adopts the script's optimizer in the first step. By then the model is wrapped and the checkpoint
+is loaded, in whatever order the script does that, and the optimizer keeps its identity and class.
+
+Step hooks cannot do this: a method changes settings for the update alone, and ``GradScaler`` does
+not call ``step()`` on a rank that overflows, for which the other ranks wait in the round.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, TypeAlias
+from weakref import ref
+
+import torch
+from torch.amp.grad_scaler import GradScaler
+from torch.optim import Optimizer
+from torch.utils.weak import WeakIdKeyDictionary
+
+from consensus_opt.integrations.replicas import with_closure_run
+from consensus_opt.methods import Method
+from consensus_opt.optimizer import ConsensusOptimizer, state_dicts
+from consensus_opt.optimizer.connection import Connection
+from consensus_opt.optimizer.grad_scaler import SCALER_ATTRIBUTES, forget
+from consensus_opt.patching import instances, patched, wrap
+from consensus_opt.prefix.distributed_checkpoint import ask_for_clock
+from consensus_opt.prefix.job import PrefixedJob
+from consensus_opt.rounds.engine import Engine
+
+
+class HiddenOptimizer(ConsensusOptimizer):
+    """Runs the job's method for an optimizer of the script, whose hooks keep this one alive.
+
+    The script's checkpoints get the clock and the controller's state, as text in the first
+    parameter group. The method's tensors differ from worker to worker, so they are left out.
+    """
+
+    _is_scripts_own = False
+
+    def __init__(
+        self, job: PrefixedJob, optimizer: Optimizer, method: Method, **options: Any
+    ) -> None:
+        carried = state_dicts.take_carried(optimizer)
+        job.script.find_views(Engine(optimizer).parameters())
+        super().__init__(optimizer, method, broadcast=False, **options)
+        self._load(carried)
+        self.workers.expect_averaged_gradients()
+        if self.workers.needs_own_state:
+            for each in {optimizer, *_sharing_groups(optimizer)}:
+                each.register_state_dict_post_hook(self._add_clock)
+        optimizer.register_load_state_dict_post_hook(self._after_load)
+        job.follow(self)
+
+    def _add_clock(self, _: Optimizer, state: dict[str, Any]) -> dict[str, Any]:
+        return state_dicts.without_entry(self.workers.with_state(state))
+
+    def _after_load(self, optimizer: Optimizer) -> None:
+        self._load(state_dicts.take_carried(optimizer))
+
+    def _load(self, carried: dict[str, Any] | None) -> None:
+        if carried is not None:
+            self.load_state_dict({state_dicts.KEY: carried})
+
+    def step_scaled(self, scaling: dict[str, Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Take a step with the attributes that ``GradScaler`` would have set on this optimizer."""
+        vars(self).update(scaling)
+        try:
+            return self.step(*args, **kwargs)
+        finally:
+            forget(self)
+
+
+def _sharing_groups(optimizer: Optimizer) -> Iterator[Optimizer]:
+    """Yield the optimizers with the same parameter groups: a script saves SAM, and not its base."""
+    for each in instances(Optimizer):
+        has_hooks = "_optimizer_state_dict_post_hooks" in vars(each)
+        if has_hooks and vars(each).get("param_groups") is optimizer.param_groups:
+            yield each
+
+
+Adopter: TypeAlias = Callable[[Optimizer], HiddenOptimizer | None]
+"""Returns a hidden optimizer if it knows how these parameters are distributed; then collective."""
+
+
+def install(job: PrefixedJob, adopters: Sequence[Adopter]) -> None:
+    """Offer each optimizer to the adopters before its steps, until one of them takes it."""
+    steps = _Steps(job, adopters)
+    wrap(Optimizer, "_patch_step_function", steps.patch_class)
+    wrap(GradScaler, "_maybe_opt_step", steps.step_or_skip)
+    kinds = [Optimizer]
+    for kind in kinds:  # a process may have unpickled its optimizer already
+        kinds += kind.__subclasses__()
+        if getattr(kind.step, "hooked", False):
+            steps.redirect(kind)
+
+
+class _Thread(threading.local):
+    is_in_step = False
+    """An optimizer that steps inside the step of another is a part of that one."""
+
+
+class _Steps:
+    """The wrappers of torch's functions. Each gets the original function as its first argument."""
+
+    def __init__(self, job: PrefixedJob, adopters: Sequence[Adopter]) -> None:
+        self._job = job
+        self._adopters = adopters
+        self._hidden: Any = WeakIdKeyDictionary()  # weak references, by the script's optimizer
+        self._thread = _Thread()
+
+    def patch_class(self, original: Callable[..., None], optimizer: Optimizer) -> None:
+        """Wrap ``step`` where torch does, because schedulers and Accelerate replace an object's."""
+        original(optimizer)
+        self.redirect(type(optimizer))
+
+    def redirect(self, kind: Any) -> None:
+        if not hasattr(kind.step, "is_redirected"):
+            wrap(kind, "step", self._step)
+            kind.step.is_redirected = True
+
+    def _step(self, original: Any, optimizer: Any, /, *args: Any, **kwargs: Any) -> Any:
+        hidden = self._find(optimizer)
+        with patched(self._thread, is_in_step=True):
+            if hidden is None:
+                return original(optimizer, *args, **kwargs)
+            kwargs = with_closure_run(hidden, kwargs) if hidden.workers.has_rounds else kwargs
+            with _unwrapped(optimizer) as scaling:
+                return hidden.step_scaled(scaling, *args, **kwargs)
+
+    def step_or_skip(
+        self, original: Any, scaler: Any, optimizer: Any, state: Any, /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """After an overflow, skip this rank's update, but take part in the round."""
+        hidden = self._find(optimizer)
+        flags = [] if hidden is None else state["found_inf_per_device"].values()
+        overflow = next(filter(None, flags), None)
+        if overflow is None:
+            return original(scaler, optimizer, state, *args, **kwargs)
+        with patched(self._thread, is_in_step=True):
+            return hidden.step_scaled({"found_inf": overflow})
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _find(self, optimizer: Any) -> Any:
+        """Return the hidden optimizer that takes this step, or None."""
+        if self._thread.is_in_step or isinstance(optimizer, ConsensusOptimizer):
+            return None
+        if optimizer in self._hidden:
+            return self._hidden[optimizer]()
+        if not hasattr(type(optimizer).step, "is_redirected"):  # a wrapper, as timm's Lookahead
+            found = [each for each in vars(optimizer).values() if isinstance(each, Optimizer)]
+            return self._find(found[0]) if len(found) == 1 else None
+        if Connection.is_in_use:
+            return None
+        if not Engine(optimizer).begin_step():  # torch.distributed.checkpoint prepares to load
+            ask_for_clock(optimizer)
+            return None
+        for adopt in self._adopters:
+            with self._job.script.own_weights():
+                hidden = adopt(optimizer)
+            if hidden is not None:
+                self._hidden[optimizer] = ref(hidden)
+                return hidden
+        if not self._job.options.has_local_steps:  # after a fallback, no adopter will want it
+            self._hidden[optimizer] = lambda: None
+        return None
+
+
+@contextmanager
+def _unwrapped(optimizer: Optimizer) -> Iterator[dict[str, Any]]:
+    """Remove what the callers have set on an optimizer, and yield the part of ``GradScaler``.
+
+    A ``step`` of the object itself has already run up to this point, and must not run twice.
+    """
+    own = vars(optimizer)
+    removed = {name: own.pop(name) for name in ("step", *SCALER_ATTRIBUTES) if name in own}
+    try:
+        yield {name: value for name, value in removed.items() if name != "step"}
+    finally:
+        own.update(removed)

@@ -1,0 +1,305 @@
+"""``consensus-opt run`` under Horovod: ``hvd.DistributedOptimizer`` returns our optimizer.
+
+From then on, Horovod's collectives act like those of our adapter. They are wrapped as soon as
+Horovod is imported, because a script may import them by name. The adapter imports Horovod, so it is
+imported only when the script creates an optimizer.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial, wraps
+from inspect import getmodule, signature
+from threading import Timer, current_thread, main_thread
+from typing import Any
+
+from consensus_opt.backends import launcher
+from consensus_opt.backends.gradients.coordinator import Call, is_unguarded
+from consensus_opt.backends.horovod_guards import Handles, guarded, needs_guard
+from consensus_opt.backends.lifelines import patience
+from consensus_opt.backends.replica_size import ReplicaSize
+from consensus_opt.errors import PeerError
+from consensus_opt.gradient_sync.limits import check_fixed_size
+from consensus_opt.methods.description.writing import describe
+from consensus_opt.optimizer.state_dicts import without_entry
+from consensus_opt.patching import after_import, wrap
+from consensus_opt.prefix.horovod_elastic import Resets
+from consensus_opt.prefix.job import LACKS_COMMAND, PrefixedJob
+from consensus_opt.prefix.models import find_model
+from consensus_opt.prefix.notices import place, say, say_on_rank_0
+from consensus_opt.rounds.engine import Engine
+from consensus_opt.rounds.monitoring.wording import named
+from consensus_opt.rounds.state_dict.format import METHOD
+from consensus_opt.transports.raise_on_all_ranks import gather_texts
+
+_REPLACED = ("broadcast_parameters", "join", "shutdown")
+"""The functions of which the adapter has its own versions."""
+_DYNAMIC = "HOROVOD_DYNAMIC_PROCESS_SETS"
+_INIT_SECONDS = 20
+"""Over gloo, Horovod gives up after 30 s, and its error does not name the cause."""
+
+
+def install(job: PrefixedJob) -> None:
+    """Patch ``horovod.torch``, now or when it is imported."""
+    after_import("horovod.torch", partial(_patch, job))
+
+
+def _patch(job: PrefixedJob, horovod: Any) -> None:
+    if not hasattr(horovod, "DistributedOptimizer"):  # Horovod's compiled library is missing
+        return
+    guards = _Guards(job, horovod)
+    resets = Resets(job, partial(_connect_after_reset, job, guards))
+    create = partial(_create_optimizer, job, guards, resets)
+    _wrap_everywhere(horovod, "DistributedOptimizer", create)
+    if _is_elastic():
+        wrap(horovod.elastic, "run_fn", resets.run)
+    if _is_elastic() or os.environ.get("HOROVOD_CROSS_SIZE", "1") != "1":
+        # Its 30 s are too few for a new worker's start, and for a stall with TCP's pause after it.
+        os.environ.setdefault("HOROVOD_GLOO_TIMEOUT_SECONDS", str(max(300, 3 * patience())))
+    for name in (*filter(needs_guard, dir(horovod)), *_REPLACED):
+        _wrap_everywhere(horovod, name, partial(guards.call, name))
+    guards.guarded_join = horovod.join
+    _wrap_everywhere(horovod, "poll", guards.poll)
+    _wrap_everywhere(horovod, "synchronize", guards.synchronize)
+    if _DYNAMIC not in os.environ and _may_need_process_sets(job):
+        os.environ[_DYNAMIC] = "1"  # Horovod reads it in init(), long before the adapter's import
+        _wrap_everywhere(horovod, "init", partial(_initialize, job, horovod))
+
+
+def _is_elastic() -> bool:
+    return os.environ.get("HOROVOD_ELASTIC") == "1"
+
+
+def _may_need_process_sets(job: PrefixedJob) -> bool:
+    """Tell whether a worker may have several ranks; all ranks of a job get the same answer.
+
+    If gloo cannot connect such workers, their rounds go through new process sets. Allowing these
+    costs an all-gather in each of Horovod's cycles.
+    """
+    if _is_elastic():
+        return False
+    if job.options.replica_size is not None:
+        return job.options.replica_size > 1
+    launch = launcher.place()
+    if launch is None:
+        return True
+    has_one_rank_per_node = os.environ.get("HOROVOD_CROSS_SIZE") == str(launch.size)
+    return not has_one_rank_per_node and launcher.local_size() != launch.size
+
+
+def _initialize(
+    job: PrefixedJob, horovod: Any, original: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> None:
+    """Compare the ranks at once: beside a rank that lacks the variable, no call of Horovod ends."""
+    was_initialized = horovod.is_initialized()
+    text = f"Rank {place().rank} waits in hvd.init() for a rank that is slow or {LACKS_COMMAND}."
+    notice = Timer(_INIT_SECONDS, say, [text])
+    notice.start()
+    try:
+        original(*args, **kwargs)
+        if not was_initialized and horovod.size() > 1:
+            _agree_on_replica_size(job)
+    finally:
+        notice.cancel()
+
+
+def _wrap_everywhere(horovod: Any, name: str, around: Callable[..., Any]) -> None:
+    """Wrap a function in ``horovod.torch``, and in the submodule that defines it."""
+    submodule = getmodule(getattr(horovod, name))
+    wrap(horovod, name, around)
+    setattr(submodule, name, getattr(horovod, name))
+
+
+class _Guards:
+    """Guards the script's collectives, from our first optimizer until Horovod shuts down."""
+
+    def __init__(self, job: PrefixedJob, horovod: Any) -> None:
+        self._job = job
+        self._script = job.script
+        self._horovod = horovod
+        self.guarded_join = horovod.join
+        self._poll = horovod.poll
+        self._handles = Handles()
+        self._is_active: Callable[[], bool] = lambda: False
+
+    def activate(self) -> None:
+        from consensus_opt.backends.horovod import initialization, is_running
+
+        self._is_active = partial(is_running, initialization())
+        self._horovod.join = self.guarded_join  # the adapter's import has put its own there
+
+    def call(self, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if is_unguarded():
+            return original(*args, **kwargs)
+        if "_async" in name:  # another rank may start its part later, when the guards are active
+            original = wraps(original)(partial(self._handles.start, original))
+        # The guards give blocking calls one name, which Horovod refuses to two threads at once.
+        is_beside_training = current_thread() is not main_thread() and name not in _REPLACED
+        if name == "broadcast_parameters" and not self._is_active() and self._spares_link:
+            original = partial(_broadcast_unequal, original)
+        if is_beside_training or not self._is_active():
+            return original(*args, **kwargs)
+        from consensus_opt.integrations import horovod as hvd
+
+        if name == "join":
+            return self._join(partial(hvd.join, *args, **kwargs))
+        if name in _REPLACED:
+            return getattr(hvd, name)(*args, **kwargs)
+        arguments = [*args, *kwargs.values()]
+        sets = (each for each in arguments if isinstance(each, self._horovod.ProcessSet))
+        ranks = next(sets, self._horovod.global_process_set).ranks
+        if name.startswith(("broadcast", "allgather", "reducescatter")):
+            self._script.note_collective(arguments, ranks)
+        with self._script.collectives.in_horovod(ranks, is_blocking="_async" not in name):
+            return guarded(name, original, has_handles=True)(*args, **kwargs)
+
+    @property
+    def _spares_link(self) -> bool:
+        method = self._job.given_method
+        return method.auto is not None or method.is_for_far_links
+
+    def _join(self, join: Callable[[], int]) -> int:
+        """Wait for the ranks that still have data, and then go on with the reports of all."""
+        from consensus_opt.backends.horovod import allgather_values
+
+        method = self._job.given_method
+        if method.keeps_workers_identical and method.auto is None:
+            return join()
+        supervisors = [each for each in list(self._script.listeners) if each.is_active]
+        self._script.hide()  # this rank takes part in the others' rounds
+        for each in supervisors:
+            each.before_join()
+        last_rank = join()
+        self._script.collectives.after_join()
+        own = {each.number: each.steps_taken for each in supervisors}
+        of_ranks = allgather_values(own, "reports")
+        for each in supervisors:
+            if all(each.number in steps for steps in of_ranks):
+                each.after_join([steps[each.number] for steps in of_ranks])
+        return last_rank
+
+    def poll(self, original: Callable[[int], bool], handle: int) -> bool:
+        is_complete = original(handle)
+        if not is_complete and self._may_answer():
+            self._handles.answer(Call.POLL, handle)
+        return is_complete
+
+    def synchronize(self, original: Callable[[int], Any], handle: int) -> Any:
+        if self._may_answer():
+            self._handles.wait(handle, self._poll)
+        self._handles.forget(handle)
+        return original(handle)
+
+    def _may_answer(self) -> bool:
+        return current_thread() is main_thread() and self._is_active()
+
+
+def _broadcast_unequal(original: Callable[..., Any], params: Any, root_rank: int) -> Any:
+    """Precede ``hvd.broadcast_parameters``, and leave out what all ranks have already."""
+    from consensus_opt.backends.horovod_tensors import without_equal
+
+    return original(without_equal(params), root_rank)
+
+
+def _create_optimizer(
+    job: PrefixedJob, guards: _Guards, resets: Resets, original: Any, /, *args: Any, **kwargs: Any
+) -> Any:
+    """Return our optimizer, or Horovod's if these arguments rule ours out; collective."""
+    from consensus_opt.integrations import horovod as hvd
+    from consensus_opt.integrations.horovod.options import refuse_gradient_options
+
+    bound = signature(original).bind(*args, **kwargs)
+    bound.apply_defaults()
+    arguments = bound.arguments
+    method = job.options.method
+    if arguments["process_set"].process_set_id != 0:
+        job.has_unreported_subgroup = True
+        return original(*args, **kwargs)
+    if hvd.size() == 1 and not _is_elastic():
+        return original(*args, **kwargs)
+    if job.options.has_local_steps:  # these two only change how gradients would be sent
+        arguments |= {"compression": hvd.Compression.none, "gradient_predivide_factor": 1.0}
+    try:
+        check_fixed_size()
+        refuse_gradient_options(arguments["compression"], arguments["op"], 1.0, method)
+    except ValueError as error:
+        job.step_aside(f"under Horovod: {error}")
+        return original(*args, **kwargs)
+
+    replica_size = None if _is_elastic() else _agree_on_replica_size(job)
+    arguments["named_parameters"] = named = list(arguments["named_parameters"] or ())
+    model = None
+    if job.options.has_local_steps:
+        others = [pair[1] for pair in named if isinstance(pair, tuple)]
+        job.script.find_views(Engine(arguments["optimizer"]).parameters())
+        model = find_model(Engine(arguments["optimizer"]).parameters(), others)
+    optimizer = hvd.DistributedOptimizer(
+        **arguments,
+        method=method,
+        replica_size=replica_size,
+        model=model,
+        transport="gloo",  # so that no round comes between the script's own calls of Horovod
+        broadcast=False,
+        _is_scripts_own=False,
+    )
+    optimizer.register_state_dict_post_hook(_scripts_state)
+    if _is_elastic():  # the other ranks may be in the middle of training
+        job.is_handled = True
+        resets.add(optimizer)
+    else:
+        _follow(job, guards, optimizer)
+    return optimizer
+
+
+def _follow(job: PrefixedJob, guards: _Guards, optimizer: Any) -> None:
+    job.follow(optimizer, partial(_connect_all_ranks, optimizer.transport.levels()[-1].backend))
+    guards.activate()
+
+
+def _connect_after_reset(job: PrefixedJob, guards: _Guards, optimizer: Any) -> None:
+    """Connect the present ranks, with the method of rank 0; collective."""
+    from consensus_opt.backends.horovod import allgather_values
+
+    own = {METHOD: describe(optimizer.method)} if optimizer.workers.saves_method else {}
+    optimizer.follow_saved_method({"history": allgather_values(own, "method")[0]})
+    optimizer.workers.engine.replica_size = _agree_on_replica_size(job)
+    optimizer.set_method(optimizer.method)  # this connects, and lets auto() time its rung anew
+    if optimizer.clock:
+        say_on_rank_0(
+            f"After step {optimizer.clock}, training goes on with {named(optimizer.method)}, and "
+            f"the number of workers is {optimizer.transport.size}."
+        )
+    if place().size > 1:
+        _follow(job, guards, optimizer)
+
+
+def _connect_all_ranks(backend: str) -> Any:
+    """Return a new transport over all ranks, with the backend that reaches the other workers."""
+    from consensus_opt.backends.horovod import HorovodTransport
+    from consensus_opt.backends.horovod_gloo import connect
+
+    return connect(name="horovod" if backend == HorovodTransport.backend else "gloo")
+
+
+def _scripts_state(optimizer: Any, state: dict[str, Any]) -> Any:
+    """Return the same state as without the command. Local steps add their clock, as text.
+
+    So does a job that has changed its method, which that text names.
+    """
+    if not optimizer.workers.needs_own_state:
+        return optimizer.inner.state_dict()
+    return without_entry(state)
+
+
+def _agree_on_replica_size(job: PrefixedJob) -> ReplicaSize:
+    """Compare the ranks through Horovod, because such a job has no store of torch; collective."""
+    from consensus_opt.backends.horovod import HorovodTransport
+
+    try:
+        transport = HorovodTransport()
+        descriptions = gather_texts(transport, job.describe_rank())
+    except PeerError as error:
+        text = f"the ranks that Horovod has listed as missing {LACKS_COMMAND}"
+        raise type(error)(text) from error
+    return job.replica_size(descriptions)

@@ -1,0 +1,91 @@
+"""``consensus-opt run`` under ``hvd.elastic``: the optimizers begin anew after each reset.
+
+A new worker knows nothing of the past. So before a reset the others give up their connections,
+their guarantees and the state of their method. Horovod then hands on the weights and the optimizer,
+and all ranks connect alike when they enter the script's function, with rank 0's method.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from consensus_opt.backends import ledger
+from consensus_opt.backends.gloo import GlooTransport
+from consensus_opt.backends.gradients import coordinator
+from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.patching import instances
+from consensus_opt.prefix.job import PrefixedJob
+
+
+class Resets:
+    """Follows the resets of a job; ``connect`` is collective, and prepares one optimizer."""
+
+    def __init__(self, job: PrefixedJob, connect: Callable[[Any], None]) -> None:
+        self._job = job
+        self._connect = connect
+        self._is_connected: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
+
+    def add(self, optimizer: Any) -> None:
+        """Connect an optimizer when the script's function begins, or else after its next step."""
+        self._is_connected[optimizer] = False
+        optimizer.register_step_post_hook(lambda stepped, *_: stepped._defer(self._enter))
+
+    def run(self, original: Any, function: Callable[..., Any], reset: Callable[[], None]) -> Any:
+        """Stand in for the function behind the decorator ``hvd.elastic.run``."""
+        from horovod.common.exceptions import HorovodInternalError, HostsUpdatedInterrupt
+
+        @wraps(function)
+        def train(*args: Any, **kwargs: Any) -> Any:
+            try:
+                self._enter()
+                return function(*args, **kwargs)
+            except HorovodInternalError:
+                self._leave()  # before Horovod restores the last commit
+                raise
+            except HostsUpdatedInterrupt:
+                self._average()
+                raise
+
+        def leave_and_reset() -> None:
+            self._leave()
+            reset()
+
+        return original(train, leave_and_reset)
+
+    def _enter(self) -> None:
+        for optimizer, is_connected in list(self._is_connected.items()):
+            if not is_connected:
+                self._is_connected[optimizer] = True
+                _remove_hooks(optimizer)
+                self._connect(optimizer)
+
+    def _average(self) -> None:
+        """Keep the progress of all workers, which still answer: Horovod would keep rank 0's."""
+        self._job.script.hide()
+        for optimizer in list(self._is_connected):
+            if optimizer.workers.has_rounds:
+                ConsensusOptimizer.synchronize(optimizer)
+
+    def _leave(self) -> None:
+        self._job.forget_optimizers()
+        for transport in instances(GlooTransport):
+            transport.drop_messages()  # the ranks that wait for this one fail too
+        for optimizer in list(self._is_connected):
+            _remove_hooks(optimizer)
+            optimizer._disconnect()
+            self.add(optimizer)
+        coordinator.restart()
+        ledger.restart()
+
+
+def _remove_hooks(optimizer: Any) -> None:
+    """Remove the prefix's hooks, which alone keep an optimizer's supervisor alive."""
+    optimizer._on_risk = None
+    for kind in "step_pre", "step_post", "load_state_dict_post":
+        hooks = getattr(optimizer, f"_optimizer_{kind}_hooks")
+        for key, hook in list(hooks.items()):
+            if str(getattr(hook, "func", hook).__module__).startswith(f"{__package__}."):
+                del hooks[key]

@@ -1,0 +1,305 @@
+"""What the patches of ``consensus-opt run`` share: the options, and a check of the ranks."""
+
+from __future__ import annotations
+
+import json
+import math
+import sys
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from functools import partial
+from itertools import groupby
+from multiprocessing.util import Finalize
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch.distributed as dist
+
+from consensus_opt.advice import UNDER_PREFIX
+from consensus_opt.autotune.survey import small_probe
+from consensus_opt.backends import launcher, process_groups
+from consensus_opt.backends.replica_size import ReplicaSize
+from consensus_opt.backends.stores import machine
+from consensus_opt.backends.torch_distributed import HostTransport
+from consensus_opt.errors import PeerError
+from consensus_opt.gradient_sync.hook import compare_options
+from consensus_opt.integrations.from_json.sinks import open_sinks
+from consensus_opt.methods.recipes import quantized_gradients
+from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.prefix.auto import AutoFollower
+from consensus_opt.prefix.guarantees.channel import Connect
+from consensus_opt.prefix.guarantees.script import ScriptHooks
+from consensus_opt.prefix.guarantees.supervisor import Supervisor
+from consensus_opt.prefix.guarantees.weights import Weights
+from consensus_opt.prefix.last_step import Training
+from consensus_opt.prefix.notices import (
+    NOTICE_SECONDS,
+    Logs,
+    place,
+    say,
+    say_on_rank_0,
+)
+from consensus_opt.prefix.options import Options
+from consensus_opt.rounds.monitoring.run_log import ADVICE
+from consensus_opt.rounds.monitoring.telemetry import Sink
+
+LACKS_COMMAND = (
+    "did not start with consensus-opt run; write it on every node, or after mpirun and srun, and "
+    "install the package at the same path on all nodes"
+)
+_POLL_SECONDS = 0.05
+_NO_OPTIMIZER = (
+    "because no torch.optim.Optimizer updates the parameters of DistributedDataParallel, which "
+    "goes on averaging gradients; leave --method out, so that these are quantized"
+)
+
+
+class _Description(NamedTuple):
+    """What a rank tells the other ranks about itself."""
+
+    options: str
+    machine: str
+    local_size: int
+
+
+class PrefixedJob:
+    """One process's view of a job that ``consensus-opt run`` has started.
+
+    Attributes:
+        options: The options of the command.
+        is_handled: Whether a patch has taken over the gradients, or has said why it does not.
+        has_unreported_subgroup: Whether the script averages some gradients over a part of the
+            ranks. These stay in full precision, which the next optimizer step reports.
+        awaits_optimizer: Whether a DDP has averaged gradients before local steps have begun.
+        training: Follows the optimizers that take local steps.
+        script: Follows what the script does between those steps.
+        given_method: The method of the command, also after the job has fallen back on another.
+    """
+
+    def __init__(self, options: Options) -> None:
+        self.is_handled = False
+        self.has_unreported_subgroup = False
+        self.awaits_optimizer = False
+        self.script = ScriptHooks()
+        self._optimizers = 0
+        self._comparisons = 0
+        self._logs = Logs()
+        self.configure(options)
+
+    def configure(self, options: Options) -> None:
+        """Follow these options from now on."""
+        self.options = options
+        self.given_method = options.method
+        self.training = Training(options.total_steps)
+
+    def fall_back(self, reason: str) -> None:
+        """Go on with identical workers; each optimizer follows at the end of its next step."""
+        if self.options.has_local_steps:
+            self.is_handled = True
+            self.options = replace(self.options, method=quantized_gradients())
+            say_on_rank_0(
+                f"The job falls back on quantized gradients in place of local steps, because "
+                f"{reason}."
+            )
+
+    def begin_loop(self, done: int, total: float) -> None:
+        """Take note that a framework begins its loop, with so many steps done and in all."""
+        self.training.begin_loop(done, total)
+        self._logs.begin_training()
+
+    def step_aside(self, reason: str) -> None:
+        """Tell the user why the job trains as it would without the command."""
+        self.is_handled = True
+        effect = (
+            "--method has no effect" if self.options.has_local_steps else "Nothing is quantized"
+        )
+        say_on_rank_0(f"{effect} {reason}.")
+
+    def yield_to_script(self) -> None:
+        """Leave the job to the script's own method, and say so if the user has asked for more."""
+        self.is_handled = True
+        UNDER_PREFIX.clear()
+        options = self.options
+        if options.has_local_steps or options.total_steps or options.records:
+            say_on_rank_0(
+                "The script or its configuration has a method of its own, which wins over "
+                "--method, --total-steps and --records."
+            )
+
+    def yield_to_block(self) -> None:
+        """Leave the method to the block in DeepSpeed's configuration."""
+        self.is_handled = True
+        UNDER_PREFIX.clear()
+        if self.options.has_local_steps:
+            say_on_rank_0("DeepSpeed's configuration names a method, which wins over --method.")
+
+    def await_optimizer(self) -> None:
+        """Note that a DDP averages gradients; if no optimizer takes over, say so at exit."""
+        if not (self.is_handled or self.awaits_optimizer):
+            self.awaits_optimizer = True
+            if place().rank == 0:
+                Finalize(None, self.report_missing_optimizer, exitpriority=0)
+
+    def report_missing_optimizer(self) -> None:
+        """Stop waiting for the optimizer of a DDP."""
+        if not self.is_handled and not hasattr(sys, "last_value"):  # which a crash has set
+            self.step_aside(_NO_OPTIMIZER)
+
+    def follow(
+        self,
+        optimizer: ConsensusOptimizer,
+        connect: Connect = HostTransport,
+        weights: Weights | None = None,
+        on_supervised: Callable[[], None] = lambda: None,
+        register_load_hook: Callable[[Callable[[], None]], None] = lambda _: None,
+    ) -> Supervisor | None:
+        """Apply the options to an optimizer that a patch has created; collective.
+
+        From its first local step on, a supervisor keeps the guarantees for it. That reaches all
+        ranks through ``connect``, and writes the common model to ``weights``. An engine whose
+        checkpoints hold all workers gives ``register_load_hook``.
+
+        Returns:
+            The supervisor, if the optimizer begins with local steps.
+        """
+        self.is_handled = True
+        workers = optimizer.workers
+        workers.monitor.sinks = [*workers.monitor.sinks, *self.sinks(self._optimizers)]
+        self._optimizers += 1
+        auto = workers.method.auto
+        if not (workers.method.follows_link or (auto and not auto.link)):  # these time the link
+            workers.monitor.log.bandwidth = small_probe(workers, workers.engine.parameters())
+        if not workers.has_rounds and workers.method.auto is None:
+            if workers.saves_method:
+                self.fall_back("it had done so before its checkpoint")
+            if self.options.total_steps is not None:
+                optimizer.total_steps = self.options.total_steps
+            return None
+        self._logs.add(workers.monitor.log, workers.diagnostics)
+
+        def make_supervisor() -> Supervisor:
+            written = weights or Weights(optimizer.models)
+            supervisor = Supervisor(self, optimizer, connect, written)
+            on_supervised()
+            return supervisor
+
+        supervisor = make_supervisor() if workers.has_rounds else None
+        followed = self.training.follow(optimizer)
+        if supervisor is not None:
+            self.training.supervise(followed, supervisor)
+        if workers.method.auto is not None:
+            follower = AutoFollower(self, optimizer, followed, make_supervisor)
+            register_load_hook(partial(follower.after_loading_workers, optimizer))
+        elif supervisor is not None:
+            register_load_hook(supervisor.after_loading_workers)
+        return supervisor
+
+    def forget_optimizers(self) -> None:
+        """Keep no guarantee for the optimizers so far, which will be followed anew."""
+        for common_model in list(self.script.common_models):
+            common_model.retire()
+        self.script.common_models.clear()
+        self.script.listeners.clear()
+        self.script.collectives.after_join()
+        self._optimizers = 0
+        self._logs.begin_training()
+
+    def follow_block(self, optimizer: ConsensusOptimizer, names_saved_model: bool) -> None:
+        """Apply ``--records`` and ``--total-steps``, if given, to the optimizer of a block."""
+        monitor = optimizer.workers.monitor
+        monitor.sinks = [*monitor.sinks, *self.sinks(self._optimizers)]
+        self._optimizers += 1
+        if self.options.total_steps is None:  # the block's own "total_steps" averages nothing
+            monitor.log.mean_advice = f"add --total-steps to consensus-opt run, or {ADVICE}"
+            return
+        optimizer.total_steps = self.options.total_steps
+        if optimizer.workers.has_rounds or optimizer.method.auto is not None:
+            self.training.follow(optimizer, names_saved_model=names_saved_model)
+
+    def sinks(self, number: int = 0) -> list[Sink]:
+        """Return what writes this rank's records; each further optimizer has a numbered file."""
+        if self.options.records is None:
+            return []
+        path = Path(self.options.records)
+        return open_sinks(path.with_stem(f"{path.stem}_{number}") if number else path, place().rank)
+
+    def describe_rank(self) -> str:
+        """Return this rank's options and its node, in JSON."""
+        local_size = launcher.local_size() or 1
+        return json.dumps(_Description(self.options.text, machine(), local_size))
+
+    def announce_rank(self) -> Any:
+        """Write this rank's description to torch.distributed's store, and return that store.
+
+        A collective call cannot do this: on a rank that was started without the command, it would
+        be matched with one of the script's own calls.
+        """
+        with process_groups.fresh_store() as store:
+            # Unlike set(), compare_set() returns only when the store has the value.
+            store.compare_set(_key(dist.get_rank()), "", self.describe_rank())
+            return store
+
+    def agree_on_replica_size(self, have_met: bool) -> ReplicaSize:
+        """Wait for all ranks in the store, compare their options, and return the replica size.
+
+        Args:
+            have_met: Whether the ranks have completed a collective call since they announced
+                themselves. A rank that is missing then cannot just be slow, so nobody waits for it.
+
+        Raises:
+            PeerError: If a rank has not announced itself.
+            RankMismatchError: If the ranks have different options.
+        """
+        store = self.announce_rank()
+        keys = [_key(rank) for rank in range(dist.get_world_size())]
+        _wait_for_ranks(store, keys, have_met)
+        descriptions = [store.get(key) for key in keys]
+        return self.replica_size(descriptions)
+
+    def is_same_on_all_ranks(self, text: str) -> bool:
+        """Compare a text in the store, after ``agree_on_replica_size``; collective."""
+        store = self.announce_rank()
+        self._comparisons += 1
+        keys = [f"same/{self._comparisons}/{rank}" for rank in range(dist.get_world_size())]
+        store.set(keys[dist.get_rank()], text)
+        _wait_for_ranks(store, keys, have_met=False)
+        return len(set(store.multi_get(keys))) == 1
+
+    def replica_size(self, descriptions: Iterable[str | bytes]) -> ReplicaSize:
+        """Check that all ranks have described the same options, and return the replica size.
+
+        By default a worker is a node, according to the launcher or else to the ranks' hosts. On a
+        single node each rank is a worker, because there would otherwise be nothing to quantize.
+        """
+        ranks = [_Description(*json.loads(each)) for each in descriptions]
+        compare_options({rank: each.options for rank, each in enumerate(ranks)})
+        if self.options.replica_size is not None:
+            return self.options.replica_size
+        local_sizes = {each.local_size for each in ranks}
+        if len(local_sizes) == 1 and 1 < ranks[0].local_size < len(ranks):
+            return "node"
+        # Workers are equal blocks of consecutive ranks, and none of them may span two hosts.
+        machines = [each.machine for each in ranks]
+        block_sizes = [len(list(block)) for _, block in groupby(machines)]
+        size = math.gcd(*block_sizes)
+        return size if size < len(ranks) else 1
+
+
+def _key(rank: int) -> str:
+    return f"run/{rank}"
+
+
+def _wait_for_ranks(store: Any, keys: list[str], have_met: bool) -> None:
+    """Wait for each rank's key. Name the missing ranks first in a notice, then in an error."""
+    begun = time.monotonic()
+    timeout = process_groups.job_timeout()
+    while not store.check(keys):
+        waited = math.inf if have_met else time.monotonic() - begun
+        if waited > min(NOTICE_SECONDS, timeout / 2):
+            absent = tuple(rank for rank, key in enumerate(keys) if not store.check([key]))
+            names = ", ".join(map(str, absent))
+            if absent and waited > timeout:
+                raise PeerError(f"rank {names} {LACKS_COMMAND}", absent)
+            say(f"Rank {dist.get_rank()} waits for rank {names}, which is slow or {LACKS_COMMAND}.")
+        time.sleep(_POLL_SECONDS)

@@ -1,0 +1,288 @@
+"""Follows local steps under ``consensus-opt run``, so that the last step leaves the mean model.
+
+Every decision here rests on counts of steps, which are the same on all ranks. None depends on which
+optimizers are still alive, because each rank collects its garbage at other times.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch.autograd.grad_mode import _unsafe_preserve_version_counter
+from torch.utils.weak import WeakIdKeyDictionary
+
+from consensus_opt.errors import TIMEOUT
+from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.prefix.guarantees.obstacles import workers_differ
+from consensus_opt.prefix.guarantees.supervisor import Supervisor
+from consensus_opt.prefix.notices import explain_long_wait, say_on_rank_0
+
+_SAVES_OWN = " What the script saves before that is worker 0's model."
+_GOES_ON = (
+    "Training goes on after step {}, which should have been its last, so the workers differ "
+    "again. --total-steps has to count all steps, also those before a resume."
+)
+
+
+class _Length(NamedTuple):
+    """The steps that a framework has taken when its loop begins, and will have taken at its end."""
+
+    done: int
+    total: int
+
+
+@dataclass(eq=False)
+class _Progress:
+    """How far one optimizer has come.
+
+    Attributes:
+        clock: Its clock after its latest step.
+        training_step: The largest clock at that time of the optimizers that train beside it.
+        of_others: The largest clock that another optimizer has reached since then.
+        last_step: The step with which training should end, if that is known.
+        loop: The number of the framework's loop from which it has its ``last_step``.
+        needs_average: Whether the workers differ, and no later optimizer has taken over.
+        names_saved_model: Whether its first step says whose model the script saves.
+        has_common_model: Whether the script reads the workers' mean after any step.
+    """
+
+    clock: int = 0
+    training_step: int = 0
+    of_others: int = 0
+    last_step: int | None = None
+    loop: int | None = None
+    needs_average: bool = False
+    names_saved_model: bool = True
+    has_common_model: bool = False
+
+    @property
+    def has_ended(self) -> bool:
+        return self.last_step is not None and self.clock >= self.last_step
+
+    def saved_model(self) -> str:
+        """Return the summary's sentence on the saved model, if it needs one of the prefix."""
+        if self.has_common_model:
+            return "Evaluations and saves got the workers' mean, unless they came in every step."
+        if self.needs_average:
+            return "What the script has saved is worker 0's model."
+        return ""
+
+    def final_warning(self) -> str:
+        """Return what to say at exit if the script has not got the mean model that it expected."""
+        if self.last_step is None or self.has_common_model or not self.needs_average:
+            return ""
+        return (
+            f"Training ended at step {self.training_step}, and not at step {self.last_step}, so "
+            "what the script has saved at its end is worker 0's model, and not the mean. If that "
+            f"was the whole training, write --total-steps {self.training_step}."
+        )
+
+
+@dataclass
+class Followed:
+    """An optimizer's progress and its supervisor, which ``auto()`` needs only with local steps.
+
+    Only the optimizer's hooks hold it, because the supervisor keeps the optimizer alive.
+    """
+
+    progress: _Progress
+    supervisor: Supervisor | None = None
+    hook: int = 0
+    """The key of the hook that follows a step."""
+
+
+class Training:
+    """The optimizers that take local steps in this process, and the length of their training."""
+
+    def __init__(self, total_steps: int | None) -> None:
+        self._total_steps = total_steps
+        self._length: _Length | None = None
+        self._loop = 0
+        self._running: list[_Progress] = []
+        self._in_loop: dict[Supervisor, _Progress] | None = None  # None outside of a framework
+        self._trained_by: Any = WeakIdKeyDictionary()  # the latest _Progress of each parameter
+
+    def begin_loop(self, done: int, total: float) -> None:
+        """Take note that a framework begins its loop, with so many steps done and in all."""
+        self._length = _Length(done, int(total)) if 0 < total < math.inf else None
+        self._loop += 1
+        self._running = []
+        self._in_loop = {}
+
+    def evaluate(self) -> None:
+        """Let the evaluation inside a framework's loop get the true mean; collective."""
+        for supervisor in self._in_loop or ():
+            supervisor.use_true_mean()
+
+    def end_loop(self) -> None:
+        """Average the workers after an early stop, unless they hold one model; collective."""
+        for supervisor, progress in (self._in_loop or {}).items():
+            common_model = supervisor.common_model
+            if progress.needs_average:
+                if workers_differ(supervisor.optimizer.workers):
+                    _average(supervisor.optimizer, supervisor)
+                common_model.note_equal()
+                progress.needs_average = False
+        self._in_loop = None
+        self._length = None  # the script may go on with a loop of its own
+
+    def follow(self, optimizer: ConsensusOptimizer, names_saved_model: bool = True) -> Followed:
+        """Give an optimizer the length of training, and average the workers in its last step."""
+        followed = Followed(_Progress(names_saved_model=names_saved_model))
+        monitor = optimizer.workers.monitor
+        monitor.saves.stop()
+        optimizer.workers.diagnostics.watch(None)  # the first step may be the same on all
+        monitor.log.saved_model = followed.progress.saved_model
+        monitor.log.missing_mean = followed.progress.final_warning
+        hook = optimizer.register_step_pre_hook(partial(self._before_step, followed))
+        # An adapter's own hook may need total_steps already.
+        optimizer._optimizer_step_pre_hooks.move_to_end(hook.id, last=False)  # type: ignore[attr-defined]
+        followed.hook = optimizer.register_step_post_hook(partial(self._after_step, followed)).id
+        timeout = getattr(optimizer.transport.levels()[-1], "timeout", TIMEOUT)
+        explain_long_wait(optimizer.workers.guard, timeout)
+        return followed
+
+    def supervise(self, followed: Followed, supervisor: Supervisor) -> None:
+        """Take note of an optimizer's supervisor, at the start or in the middle of a loop."""
+        progress = followed.progress
+        followed.supervisor = supervisor
+        is_gossip = supervisor.optimizer.method.topology is not None
+        progress.has_common_model = not is_gossip
+        supervisor.may_skip = partial(_may_skip, progress, supervisor)
+        hooks: Any = supervisor.optimizer._optimizer_step_post_hooks
+        hooks.move_to_end(followed.hook)  # the last step's average comes after the supervisor
+        if progress.loop == self._loop:
+            self._announce(followed, supervisor.optimizer)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _before_step(self, followed: Followed, optimizer: Any, *_: Any) -> None:
+        """Prepare for the first step of a loop. By then the script has loaded its checkpoint."""
+        progress = followed.progress
+        if progress.loop == self._loop:
+            return
+        last_step = self._last_step(optimizer)
+        if last_step is not None:
+            optimizer.total_steps = last_step
+        self._running = [each for each in self._running if not each.has_ended]
+        steps = self._steps_taken(optimizer)
+        if optimizer.clock < steps < (last_step or math.inf):
+            optimizer.workers.skip_to(steps)
+        progress.loop = self._loop
+        progress.last_step = last_step
+        progress.clock = optimizer.clock
+        progress.training_step = optimizer.clock
+        self._running.append(progress)
+        for parameter in optimizer.workers.engine.parameters():
+            self._trained_by[parameter] = progress
+        if followed.supervisor is not None or optimizer.method.auto is None:
+            self._announce(followed, optimizer)
+
+    def _announce(self, followed: Followed, optimizer: ConsensusOptimizer) -> None:
+        """Say which model the script will get, and let a framework's loop average the workers."""
+        progress, supervisor = followed.progress, followed.supervisor
+        if self._in_loop is not None and supervisor is not None:
+            self._in_loop[supervisor] = progress
+        if progress.names_saved_model and optimizer.workers.has_rounds and progress.last_step:
+            caveat = "" if progress.has_common_model else _SAVES_OWN
+            say_on_rank_0(f"Step {progress.last_step} averages the workers.{caveat}")
+
+    def _last_step(self, optimizer: ConsensusOptimizer) -> int | None:
+        """Return the clock at which training ends; raise if it is needed and unknown."""
+        if self._total_steps is not None:
+            return self._total_steps
+        if self._length is not None:
+            in_earlier_loops = max(0, optimizer.clock - self._length.done)
+            return in_earlier_loops + self._length.total
+        scheduled = optimizer.workers.monitor.expected_steps  # by DeepSpeed's scheduler
+        method = optimizer.method
+        needs_length = method.pushes or not (method.adds_differences or method.topology is None)
+        if scheduled is None and needs_length and optimizer.workers.has_rounds:
+            raise ValueError(
+                f"--method is {method.name}, which has to know the last step of the training, "
+                "and this script does not tell which step that is. Add --total-steps N to "
+                "consensus-opt run, where N counts the optimizer's steps in the whole training "
+                "(epochs times batches per rank, divided by the accumulation)"
+            )
+        return scheduled
+
+    def _steps_taken(self, optimizer: ConsensusOptimizer) -> int:
+        """Return the steps that training has taken, of which the optimizer's clock may not know.
+
+        A checkpoint from a job without the prefix has no clock, nor has a new optimizer that
+        replaces another in the middle of training.
+        """
+        engine = optimizer.workers.engine
+        counts = [0 if self._length is None else self._length.done]
+        if self._length is None:
+            states = [each for each in engine.state.values() if isinstance(each, dict)]
+            of_adam = max((int(each.get("step", 0)) for each in states), default=0)
+            if of_adam > optimizer.clock + 1:  # torch.distributed.checkpoint may have added one
+                counts.append(of_adam)
+        if optimizer.clock > 0:
+            return max(counts)
+        earlier = {self._trained_by.get(parameter) for parameter in engine.parameters()}
+        for replaced in earlier.intersection(self._running):
+            if replaced.clock > 1:  # otherwise the two begin together, and share some parameters
+                replaced.needs_average = False
+                counts.append(replaced.clock)
+        return max(counts)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _after_step(self, followed: Followed, optimizer: Any, *_: Any) -> None:
+        progress, supervisor = followed.progress, followed.supervisor
+        if optimizer.clock == progress.clock:  # DeepSpeed has only accumulated gradients
+            return
+        progress.clock = optimizer.clock
+        step = max(progress.clock, progress.of_others)
+        for each in self._running:
+            each.of_others = 0 if each is progress else max(each.of_others, progress.clock)
+        interval = step - progress.training_step
+        progress.training_step = step
+        progress.needs_average = not optimizer.workers.are_identical
+        last_step = progress.last_step
+        if last_step is None or not optimizer.workers.has_rounds:
+            return
+        # An optimizer that steps less often than another, as in a GAN, never reaches that clock.
+        may_not_step_again = progress.clock < step <= last_step <= step + interval
+        # A script counts either its batches or its updates, and a skipped step parts the two.
+        dropped = 0 if supervisor is None else supervisor.bad_steps.dropped
+        if last_step in (progress.clock, progress.clock + dropped) or may_not_step_again:
+            _average(optimizer, supervisor)
+            progress.needs_average = False
+        elif progress.clock > last_step:
+            say_on_rank_0(_GOES_ON.format(last_step))
+
+
+def _may_skip(progress: _Progress, supervisor: Supervisor) -> bool:
+    """Tell whether a step will follow the next one: the last step must not be skipped."""
+    batches = supervisor.optimizer.clock + supervisor.bad_steps.dropped
+    return progress.last_step is None or not progress.last_step - 2 <= batches < progress.last_step
+
+
+def _average(optimizer: ConsensusOptimizer, supervisor: Supervisor | None) -> None:
+    """Set all workers to their mean; collective.
+
+    The backward pass for another optimizer may be still to come. Autograd would refuse it if it saw
+    that BatchNorm's statistics have changed, although it does not use them.
+    """
+    workers = optimizer.workers
+    if supervisor is not None:
+        supervisor.common_model.statistics.repair()
+        supervisor.common_model.forget()  # a rank that is behind may still ask for the mean
+    workers.drain()
+    with ExitStack() as stack:
+        for buffer in (each for model in optimizer.models for each in model.buffers()):
+            if not buffer.is_inference():
+                stack.enter_context(_unsafe_preserve_version_counter(buffer))
+        ConsensusOptimizer.synchronize(optimizer)  # Horovod's subclass uses that name for gradients
+    if supervisor is not None:
+        supervisor.common_model.note_equal()
+    # timm's Lookahead would pull each worker back toward its own slow weights.
+    for parameter, state in workers.engine.state.items():
+        if isinstance(state, dict) and "lookahead_slow_buff" in state:
+            state["lookahead_slow_buff"].copy_(parameter.detach())

@@ -1,0 +1,109 @@
+"""How ``consensus-opt run`` tells the user what it does, and why a rank is waiting."""
+
+from __future__ import annotations
+
+import logging
+import time
+from functools import cache, partial
+from multiprocessing.util import Finalize
+from typing import NamedTuple
+
+from quantiphy import Quantity
+
+from consensus_opt.advice import DIVERGING_RANKS
+from consensus_opt.backends import launcher, threads
+from consensus_opt.log import LOG, write
+from consensus_opt.rounds.guard import Guard
+from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
+from consensus_opt.rounds.monitoring.run_log import RunLog
+
+NOTICE_SECONDS = 60
+"""After this time at the latest, a rank says for what it is waiting."""
+_LOGGED_OPTIMIZERS = 2
+_TOPICS: dict[str, str] = {}
+
+
+class Place(NamedTuple):
+    """The rank of this process, and the number of ranks in its job."""
+
+    rank: int
+    size: int
+
+
+def place() -> Place:
+    """Return this process's place according to a running backend, or else to the launcher."""
+    launch = launcher.place()
+    of_backends = list(launcher.running_backends().values())
+    if of_backends:
+        return Place(*of_backends[0])
+    if launch is not None:
+        return Place(launch.rank, launch.size)
+    return Place(rank=0, size=1)
+
+
+def say_on_rank_0(text: str, topic: str | None = None) -> None:
+    """Print a notice once for the whole job; of those with one ``topic``, only the first."""
+    if place().rank == 0:
+        say(text if topic is None else _TOPICS.setdefault(topic, text))
+
+
+@cache
+def say(text: str) -> None:
+    """Write a line once, and past all handlers, because trainers mute the logs of most ranks."""
+    if LOG.isEnabledFor(logging.WARNING):
+        write(f"consensus_opt: {text}")
+
+
+class Logs:
+    """Keeps a script with many optimizers in a row from printing the lines of each."""
+
+    def __init__(self) -> None:
+        self._in_training = 0
+        self._muted: list[RunLog] = []
+
+    def begin_training(self) -> None:
+        """Count anew: a framework logs each of its trainings anyway."""
+        self._in_training = 0
+
+    def add(self, log: RunLog, diagnostics: Diagnostics) -> None:
+        """Let the first few optimizers log, and the last one when the process ends."""
+        self._in_training += 1
+        if self._in_training <= _LOGGED_OPTIMIZERS:
+            return
+        log.is_muted = True
+        diagnostics.routine_level = logging.DEBUG
+        if not self._muted:
+            Finalize(None, self._finish, exitpriority=1)
+        self._muted.append(log)
+
+    def _finish(self) -> None:
+        *others, last = self._muted
+        if others and LOG.isEnabledFor(logging.INFO):
+            sent = Quantity(sum(each.figures()["link_bytes"] for each in others), "B")
+            say_on_rank_0(
+                f"The log leaves out {len(others)} of the script's optimizers, with which this "
+                f"worker sent {sent.render(prec=2)}."
+            )
+        last.is_muted = False
+        last.finish()
+
+
+def explain_long_wait(guard: Guard, timeout: float) -> None:
+    """Name the likely cause if a collective call under this guard lasts long.
+
+    The error at the timeout would come too late: the rank that waits in the script's own call has
+    begun earlier, so it fails first, and the launcher then kills this one.
+    """
+    seconds = min(NOTICE_SECONDS, timeout / 2)
+    text = (
+        f"Rank {place().rank} has waited {seconds:g} s for the other ranks in step(). A rank may "
+        "have been stopped, or may evaluate or save alone, or a whole model may be crossing a slow "
+        f"link. A lost machine gets a line of its own. {DIVERGING_RANKS}."
+    )
+    threads.repeat(partial(_say_if_held, seconds, text), guard, seconds / 10, "consensus-opt waits")
+
+
+def _say_if_held(seconds: float, text: str, guard: Guard) -> None:
+    since = guard.held_since
+    if since is not None and time.monotonic() - since > seconds:
+        say(text)

@@ -1,0 +1,70 @@
+"""The options of ``consensus-opt run``, as ``prefix/command.py`` passes them on in the environment.
+
+The text of ``--method`` is parsed and never evaluated.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import dataclass, replace
+
+from consensus_opt.methods import Method
+from consensus_opt.methods.description import calls, reading
+from consensus_opt.methods.recipes import quantized_gradients
+
+
+@dataclass(frozen=True)
+class Options:
+    """The options of ``consensus-opt run``.
+
+    Attributes:
+        text: The options that all ranks must share, such as ``"replica-size=auto"``.
+        method: The method that they ask for.
+        replica_size: The number of ranks per worker, or None to derive it from the nodes.
+        total_steps: The number of optimizer steps of the whole training, if it is given.
+        records: The path of the file for ``consensus-opt report``, if it is given.
+        to_plain: Whether the job only converts its checkpoint for plain DeepSpeed.
+    """
+
+    text: str
+    method: Method
+    replica_size: int | None
+    total_steps: int | None
+    records: str | None
+    to_plain: bool = False
+
+    @classmethod
+    def parse(cls, text: str) -> Options:
+        """Read the variable, whose commas ``deepspeed_env_file.py`` may have made plus signs."""
+        values = dict(option.split("=", 1) for option in re.split("[,+]", text))
+        records = _decoded(values.pop("records", ""))
+        method = quantized_gradients()
+        if "method" in values:
+            method = read_method(_decoded(values["method"]))
+            values["method"] = calls.as_call(method)  # nodes may spell the same method differently
+        if values.get("check-identical") == "no" and method.keeps_workers_identical:
+            method = replace(method, check_identical=False)
+        size = values["replica-size"]
+        return cls(
+            text=",".join(map("=".join, values.items())),
+            method=method,
+            replica_size=None if size == "auto" else int(size),
+            total_steps=int(values["total-steps"]) if "total-steps" in values else None,
+            records=records or None,
+            to_plain="to-plain" in values,
+        )
+
+    @property
+    def has_local_steps(self) -> bool:
+        """Whether the method lets the workers differ, or ``auto()`` may choose one that does."""
+        return not self.method.keeps_workers_identical or self.method.auto is not None
+
+
+def _decoded(digits: str) -> str:
+    return os.fsdecode(bytes.fromhex(digits))
+
+
+def read_method(text: str) -> Method:
+    """Return the method of ``--method TEXT``, or raise ``ValueError``."""
+    return reading.read_method(text, "--method")

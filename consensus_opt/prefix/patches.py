@@ -1,0 +1,137 @@
+"""What ``consensus-opt run`` changes in a process that trains; CONTRIBUTING.md has the list.
+
+Each library has its own module, and ``job.py`` holds what they share. A method that the
+script sets up itself takes precedence. If the command has no effect, one line says why.
+"""
+
+from __future__ import annotations
+
+from functools import cache, partial
+from typing import Any
+
+import torch
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+from consensus_opt.advice import UNDER_PREFIX
+from consensus_opt.elastic.node import refuse
+from consensus_opt.elastic.store import configured_address
+from consensus_opt.optimizer.connection import Connection
+from consensus_opt.prefix import (
+    curves,
+    ddp,
+    ddp_optimizer,
+    deepspeed,
+    deepspeed_env_file,
+    distributed_checkpoint,
+    frameworks,
+    fsdp,
+    hidden_optimizer,
+    horovod,
+    script_calls,
+)
+from consensus_opt.prefix.guarantees.norms import NORMS
+from consensus_opt.prefix.job import PrefixedJob
+from consensus_opt.prefix.notices import place
+from consensus_opt.prefix.options import Options
+from consensus_opt.rounds.engine import Engine
+
+_SUBGROUP = (
+    "over a sub-group of the ranks; write ddp.register_comm_hook(QuantizedState(), "
+    "quantized_hook), or under Horovod use our DistributedOptimizer with quantized_gradients()"
+)
+_FSDP = "under FSDP1, tensor parallelism or other sharding than that of FSDP2's fully_shard"
+_UNKNOWN = (
+    "for an optimizer whose gradients pass through none of DDP, FSDP2, Horovod and DeepSpeed; in "
+    "place of an all-reduce of your own, write model = DistributedDataParallel(model), or under "
+    "MPI optimizer = ConsensusOptimizer(optimizer, method)"
+)
+
+
+@cache
+def start(options: str, earlier: PrefixedJob | None = None) -> PrefixedJob:
+    """Patch the libraries, once; ``options`` are as in ``"replica-size=auto"``.
+
+    ``verify`` goes from quantized gradients to local steps in one process. It passes the job of its
+    ``earlier`` call, whose patches then follow the new options.
+    """
+    job = earlier or PrefixedJob(Options.parse(options))
+    if earlier is not None:
+        job.configure(Options.parse(options))
+    if not Connection.is_in_use:
+        UNDER_PREFIX.set()
+    if job.options.to_plain:
+        from consensus_opt.prefix import deepspeed_to_plain
+
+        deepspeed_to_plain.install()
+        deepspeed_env_file.install()
+        return job
+    adopters = _patch_engines(job)
+    if job.options.has_local_steps:
+        job.script.install()
+        NORMS.install()
+        frameworks.install(job)
+        distributed_checkpoint.install()
+        hidden_optimizer.install(job, adopters)
+    return job
+
+
+@cache
+def _patch_engines(job: PrefixedJob) -> list[hidden_optimizer.Adopter]:
+    """Install the patches that all methods need."""
+    script_calls.install()  # first, so that it sees only what the other patches let through
+    curves.install()
+    wrappers = ddp.install(job)
+    sharded = fsdp.install(job)
+    horovod.install(job)
+    deepspeed.install(job)
+    deepspeed_env_file.install()
+    if configured_address():
+        register_optimizer_step_pre_hook(_refuse_elastic_job)
+    register_optimizer_step_post_hook(partial(_report_unhandled, job, set()))
+    return [partial(ddp_optimizer.adopt, job, wrappers), sharded.adopt_local]
+
+
+def _refuse_elastic_job(*_: Any) -> None:
+    """Raise before an optimizer's step, unless the script is one for an elastic job."""
+    if not Connection.is_in_use:
+        refuse(
+            "an unedited script under consensus-opt run, where each node would train alone",
+            "give the script a ConsensusOptimizer, and a loop over optimizer.steps()",
+        )
+
+
+def _report_unhandled(job: PrefixedJob, have_stepped: set[int], optimizer: Any, *_: Any) -> None:
+    """After an optimizer's step, report gradients that none of the patches has taken over."""
+    is_due = job.has_unreported_subgroup or not job.is_handled
+    if not is_due or torch.compiler.is_compiling():
+        return
+    if all(group.get("lr") == 0 for group in optimizer.param_groups):
+        return  # torch.distributed.checkpoint takes such a step only to create the state
+    if Connection.is_in_use:
+        job.yield_to_script()
+    elif job.has_unreported_subgroup or not job.awaits_optimizer:
+        reason = _reason(job, optimizer)
+        # A first step may only create the state of an optimizer that is wrapped afterwards, as in
+        # Horovod's broadcast_optimizer_state().
+        if reason != _UNKNOWN or id(optimizer) in have_stepped:
+            job.step_aside(reason)
+    have_stepped.add(id(optimizer))
+    job.has_unreported_subgroup = False
+
+
+def _reason(job: PrefixedJob, optimizer: Any) -> str:
+    if job.has_unreported_subgroup:
+        return "over a sub-group of the ranks" if job.options.has_local_steps else _SUBGROUP
+    if place().size == 1:
+        return "in a job of one process; start several, as with torchrun"
+    if any(map(_is_sharded, Engine(optimizer).parameters())):
+        return _FSDP
+    return _UNKNOWN
+
+
+def _is_sharded(parameter: Any) -> bool:
+    """Recognize DTensors, and the flattened parameters of FSDP1."""
+    return hasattr(parameter, "placements") or hasattr(parameter, "_fsdp_flattened")

@@ -1,0 +1,108 @@
+"""Collective calls by which ranks agree on which tensors they send, and in what order."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import chain
+
+import torch
+from torch import Tensor
+
+from consensus_opt.compression.checksums import checksum
+from consensus_opt.errors import RankMismatchError
+from consensus_opt.rounds.agreement.handshake import common
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.monitoring.diagnostics import sample
+from consensus_opt.rounds.parameters import Named
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
+from consensus_opt.transports.tensors import distinct, has_mean, in_memory_order, layout
+from consensus_opt.transports.transport import Transport
+
+
+def layouts(context: Context, kind: str, tensors: Named) -> dict[str, str]:
+    """Describe tensors that all ranks must have, in any order."""
+    return {f"{kind} #{n}": layout(tensors[n], context.transport.batch) for n in sorted(tensors)}
+
+
+def differing(
+    tensors: Sequence[Tensor], levels: Sequence[Transport], shards: Transport | None = None
+) -> list[Tensor]:
+    """Return the tensors that are not bitwise identical on these ranks, in any of the shards.
+
+    The shards may hold unequally many tensors, as when only one of them has a layer's bias.
+    """
+    levels = [level for level in levels if level.size > 1]
+    if not levels:
+        return []
+    positions = _differing_positions(tensors, levels) if tensors else []
+    if shards is not None and shards.size > 1:
+        of_shards = gather_texts(shards, json.dumps(positions))
+        positions = list(chain(*map(json.loads, of_shards)))
+    unequal = set(positions)
+    return distinct(tensor for position, tensor in enumerate(tensors) if position in unequal)
+
+
+def _differing_positions(tensors: Sequence[Tensor], levels: Sequence[Transport]) -> list[int]:
+    sums = [checksum(tensor, levels[0].batch) for tensor in tensors]
+    # A tensor is identical on all ranks if its lowest checksum equals its highest.
+    low = torch.stack([each.to(sums[0].device) for each in sums], dim=-1)
+    high = low
+    for level in levels:
+        lows = level.gather(low)
+        highs = level.gather(high)
+        low = lows.amin(0)
+        high = highs.amax(0)
+    return (low != high).nonzero().flatten().tolist()
+
+
+def sent_by_all(context: Context, sends: Sequence[list[Tensor]]) -> list[list[Tensor]]:
+    """Leave out parameters for which some rank has no optimizer state yet."""
+    low = gather_numbers(context.transport.levels()[-1], [len(each) for each in sends])
+    high = low
+    for level in context.transport.levels()[:-1]:
+        low, high = level.gather(low.amin(0)), level.gather(high.amax(0))
+    matches = low.amin(0) == high.amax(0)
+    return [each for each, is_match in zip(sends, matches, strict=True) if is_match]
+
+
+def with_common_order(context: Context, names: set[str]) -> Context:
+    """Return the context with one order of parameters for all ranks."""
+    order = common(context.transport.levels(), context.inventory.shared())
+    if missing := names.difference(order):
+        context.transport.give_up(
+            f"some ranks of a worker lack the parameters {sorted(missing)}; build model and "
+            "optimizer from the same arguments on every rank"
+        )
+    return replace(context, order={name: i for i, name in enumerate(order)})
+
+
+def with_replicated_parameters(context: Context) -> Context:
+    """Return the context with the parameters that are identical on all shards of a replica.
+
+    A constant tensor proves nothing: the shards of a bias of zeros are identical too.
+    """
+    rows = _flattened(context.inventory.shared())
+    checksums = [f"{sample([row])} {name}" for name, row in rows.items() if (row != row[:1]).any()]
+    names = [each.partition(" ")[2] for each in common([context.shards], checksums)]
+    context = replace(context, replicated=common([context.transport], names))
+    overlap = gather_numbers(context.shards, [context.has_replicated()])
+    return replace(context, shards_overlap=bool(overlap.any()))
+
+
+def check_order(context: Context) -> None:
+    """Raise if ranks hold the same unnamed parameters in different orders."""
+    checksums = [str(sample([row])) for row in _flattened(context.inventory.shared()).values()]
+    levels = context.transport.levels()
+    have_same_values = common(levels, [" ".join(sorted(checksums))])
+    if have_same_values and not common(levels, [" ".join(checksums)]):
+        raise RankMismatchError(
+            "ranks hold the same parameters in different orders, as when groups are built from a "
+            "set, and layers would be averaged with other layers; write ConsensusOptimizer(..., "
+            "model=model), which matches them by name, or build the groups from sorted(names)"
+        )
+
+
+def _flattened(tensors: Named) -> Named:
+    return {name: in_memory_order(t).reshape(-1) for name, t in tensors.items() if has_mean(t)}

@@ -1,0 +1,74 @@
+"""The common model: values that all workers hold between two steps, without a further message.
+
+One-bit streaming has its reference copy. Any other method that averages over all workers can keep
+the mean that its rounds compute anyway. Gossip has neither.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import NamedTuple
+
+from torch import Tensor
+
+from consensus_opt.compression.parameters import ModelCompressor, model_compressor
+from consensus_opt.methods import Method
+from consensus_opt.rounds.buffers import BufferStore
+from consensus_opt.transports.buckets import Buckets
+
+
+class CommonValues(NamedTuple):
+    """The common model after one step; it is valid until the next one.
+
+    Attributes:
+        x: The parameters.
+        rows: Returns their common values, or None if the method has none at present.
+        age: The number of latest steps of which the values know nothing, not even a write.
+    """
+
+    x: Buckets
+    rows: Callable[[], list[Tensor] | None]
+    age: int = 0
+
+
+def keeps_mean(method: Method) -> bool:
+    """Tell whether a method's common model is the mean of its latest round, which takes a copy."""
+    return method.topology is None and model_compressor(method.compress) is None
+
+
+class LatestMean:
+    """The mean of the latest round, and before the first round the workers' starting point.
+
+    It is not saved, because no step depends on it.
+
+    Attributes:
+        is_wanted: Whether rounds keep it.
+        clock: The step of that round.
+        dropped_reference: The reference copy that streaming has dropped at ``clock``, after a
+            write. It stays the common model until a round has made a new one.
+        around_round: Returns the block in which a round writes its result.
+    """
+
+    def __init__(self) -> None:
+        self.is_wanted = False
+        self.clock = 0
+        self.dropped_reference: list[Tensor] | None = None
+        self.around_round: Callable[[], AbstractContextManager[None]] = nullcontext
+        self._store = BufferStore()
+
+    def of(self, method: Method, x: Buckets) -> Buckets | None:
+        """Return the mean of these parameters if it is kept; a new one has their own values."""
+        return self._store.get("mean", x) if self.is_wanted and keeps_mean(method) else None
+
+    def keep_reference(self, compressor: ModelCompressor, x: Buckets, clock: int) -> None:
+        """Keep the reference copy that this compressor is about to drop, if it is wanted."""
+        if self.is_wanted and (rows := compressor.reference(x)) is not None:
+            self.dropped_reference = rows
+            self.clock = clock
+
+    def reset(self, clock: int) -> None:
+        """Free the mean, which does not belong to the weights of this step."""
+        self.clock = clock
+        self.dropped_reference = None
+        self._store = BufferStore()

@@ -1,0 +1,219 @@
+"""Trains the model as a script does under DDP, FSDP2, MPI and Horovod; all calls are collective."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import nullcontext
+from typing import Any, NamedTuple, TypeAlias
+
+import torch
+from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+from consensus_opt import ConsensusOptimizer, QuantizedState, quantized_hook
+from consensus_opt.backends.ddp import WorkersOfDDP, local_gradients
+from consensus_opt.backends.detect import find_transport
+from consensus_opt.backends.launcher import local_rank
+from consensus_opt.backends.replicas import group_into_workers
+from consensus_opt.transports import Transport
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers
+from consensus_opt.verify.job import VerifyJob
+from consensus_opt.verify.model import LOSS_SCALE, PASSES, Model, Task
+from consensus_opt.verify.prefix import as_under_run
+
+_BUCKET_BYTES = 128 << 10
+"""This gives the small model as many buckets as a large one has."""
+
+
+class Shard(NamedTuple):
+    """The values of a flattened gradient that are quantized together, with a shape's columns."""
+
+    start: int
+    size: int
+    shape: tuple[int, ...]
+
+
+class Trained(NamedTuple):
+    """The result of a training on this rank.
+
+    Attributes:
+        history: For each layer, its flattened weights after 0, 1, ... steps.
+        shards: This rank's shard of each layer, if the engine shards the gradients.
+        has_master_weights: Whether the optimizer has updated a copy of the weights in fp32.
+        fault: What a comparison of the ranks has found.
+    """
+
+    history: list[Tensor]
+    shards: list[Shard] | None = None
+    has_master_weights: bool = False
+    fault: str = ""
+
+
+Trainer: TypeAlias = Callable[[VerifyJob, Task], Trained]
+
+
+def ddp(job: VerifyJob, task: Task) -> Trained:
+    """Train with DistributedDataParallel and a ``ConsensusOptimizer``."""
+    transport = _shared(job, "torch", lambda: find_transport(job.timeout, None, job.replica_size))
+    model = Model(task, job)
+    wrapper = in_ddp(model)
+    if not task.method.keeps_workers_identical:
+        local_gradients(wrapper, transport.group if isinstance(transport, WorkersOfDDP) else None)
+    inner = task.inner(model.parameters())
+    optimizer = ConsensusOptimizer(inner, task.method, model=wrapper, transport=transport)
+    _fit(job, wrapper, optimizer, task)
+    return Trained(model.history())
+
+
+def hook(job: VerifyJob, task: Task) -> Trained:
+    """Train with ``quantized_hook``, and with gradients that are views of DDP's buckets."""
+    model = Model(task, job)
+    wrapper = in_ddp(model, gradient_as_bucket_view=True)
+    wrapper.register_comm_hook(QuantizedState(replica_size=job.replica_size), quantized_hook)
+    _fit(job, wrapper, task.inner(model.parameters()), task)
+    return Trained(model.history())
+
+
+def fsdp2(job: VerifyJob, task: Task) -> Trained:
+    """Train with each layer sharded over the ranks of a worker."""
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    from consensus_opt.integrations import fsdp
+
+    if "mesh" not in job.connections:
+        job.connections["mesh"] = init_device_mesh(
+            job.device.type, (job.workers, job.replica_size), mesh_dim_names=("replica", "shard")
+        )
+    mesh = job.connections["mesh"]
+    model = Model(task, job)
+    for module in *model.layers, model:
+        fully_shard(module, mesh=mesh["shard"])
+    optimizer = fsdp.consensus(model, task.inner(model.parameters()), task.method, mesh)
+    _fit(job, model, optimizer, task)
+    history = model.history()
+    close(job, optimizer)
+    return Trained(history, [_rows_of_rank(job, shape) for shape in task.shapes])
+
+
+def _rows_of_rank(job: VerifyJob, shape: tuple[int, ...]) -> Shard:
+    """Return the shard that FSDP gives this rank, which cuts the first axis as ``chunk`` does."""
+    chunks = torch.empty(shape, device="meta").chunk(job.replica_size)
+    index = job.rank % job.replica_size
+    if index >= len(chunks):
+        return Shard(0, 0, shape)
+    return Shard(index * chunks[0].numel(), chunks[index].numel(), chunks[index].shape)
+
+
+def mpi(job: VerifyJob, task: Task) -> Trained:
+    """Train with a ``ConsensusOptimizer`` over MPI."""
+    from consensus_opt.backends.mpi.transport import MPITransport
+
+    def connect() -> Transport:
+        return group_into_workers(MPITransport(timeout=job.timeout), job.replica_size, local_rank())
+
+    transport = _shared(job, "mpi", connect)
+    model = Model(task, job)
+    inner = task.inner(model.parameters())
+    optimizer = ConsensusOptimizer(inner, task.method, model=model, transport=transport)
+    optimizer.backward_passes_per_step = PASSES
+    _fit(job, model, optimizer, task)
+    return Trained(model.history())
+
+
+def horovod(job: VerifyJob, task: Task) -> Trained:
+    """Train with our ``DistributedOptimizer``, over the transport that it takes by default."""
+    from consensus_opt.backends.horovod_gloo import connect
+    from consensus_opt.integrations import horovod as hvd
+
+    name = "gloo" if task.method.keeps_workers_identical else None
+    transport = _shared(
+        job, f"horovod {name}", lambda: connect(None, job.timeout, job.replica_size, name)
+    )
+    model = Model(task, job)
+    optimizer = hvd.DistributedOptimizer(
+        task.inner(model.parameters()),
+        model.named_parameters(),
+        backward_passes_per_step=PASSES,
+        method=task.method,
+        transport=transport,
+    )
+    _fit(job, model, optimizer, task)
+    return Trained(model.history())
+
+
+def unedited_ddp(job: VerifyJob, task: Task) -> Trained:
+    """Train with plain DistributedDataParallel under ``consensus-opt run``."""
+    model = Model(task, job)
+    with as_under_run(job):
+        wrapper = in_ddp(model)
+        _fit(job, wrapper, task.inner(model.parameters()), task)
+    return Trained(model.history())
+
+
+def unedited_horovod(job: VerifyJob, task: Task) -> Trained:
+    """Train with plain Horovod under ``consensus-opt run``."""
+    from consensus_opt.backends.horovod import hvd
+
+    model = Model(task, job)
+    inner = task.inner(model.parameters())
+    with as_under_run(job):
+        hvd.broadcast_parameters(model.state_dict(), root_rank=0)
+        named = model.named_parameters()
+        optimizer = hvd.DistributedOptimizer(inner, named, backward_passes_per_step=PASSES)
+        _fit(job, model, optimizer, task)
+    return Trained(model.history())
+
+
+def close(job: VerifyJob, optimizer: ConsensusOptimizer) -> None:
+    """Free the communicators of an optimizer that shares none, once no rank uses them."""
+    if job.device.type == "cuda":
+        torch.cuda.synchronize()
+    gather_numbers(job.world, [0])  # a barrier
+    optimizer.transport.abandon()
+    optimizer.workers.shards.abandon()
+
+
+def _shared(job: VerifyJob, name: str, connect: Callable[[], Transport]) -> Transport:
+    key = name, job.replica_size
+    if key not in job.connections:
+        job.connections[key] = connect()
+    transport: Transport = job.connections[key]
+    transport.bucket_bytes = _BUCKET_BYTES
+    return transport
+
+
+def in_ddp(model: Model, **options: Any) -> DDP:
+    """Wrap the model, with small buckets."""
+    megabytes: Any = _BUCKET_BYTES / 2**20  # DDP takes a fraction, although it declares an int
+    return DDP(model, bucket_cap_mb=megabytes, **options)
+
+
+def scaler_for(job: VerifyJob, task: Task) -> GradScaler:
+    """Return a scaler, which does nothing unless the task has overflows."""
+    return GradScaler(job.device.type, LOSS_SCALE, enabled=bool(task.overflows))
+
+
+def accumulate(model: nn.Module, optimizer: Any, scaler: GradScaler, step: int) -> None:
+    """Compute the gradients of a step, which the last of its passes averages."""
+    optimizer.zero_grad()
+    for number in range(PASSES):
+        is_last = number == PASSES - 1
+        getattr(model, "set_requires_gradient_sync", lambda _: None)(is_last)  # FSDP2
+        with model.no_sync() if isinstance(model, DDP) and not is_last else nullcontext():
+            scaler.scale(model(step, number)).backward()
+
+
+def _fit(job: VerifyJob, model: nn.Module, optimizer: Any, task: Task) -> None:
+    """Take the task's steps, and a last forward pass that sees the final weights."""
+    scaler = scaler_for(job, task)
+    for step in range(task.steps):
+        accumulate(model, optimizer, scaler, step)
+        scaler.step(optimizer)
+        scaler.update()
+    with torch.no_grad():
+        model(task.steps, 0)
+    if task.may_take_local_steps:
+        # Leave no round in flight. Horovod's optimizer gives this method another meaning.
+        ConsensusOptimizer.synchronize(optimizer)

@@ -1,0 +1,83 @@
+"""Checks low-rank messages.
+
+Their projections are matrix products, whose last bits differ between devices, and one flipped sign
+changes all later bases. So only the arithmetic that moves the reference copy is compared bitwise.
+"""
+
+from __future__ import annotations
+
+import warnings
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from consensus_opt import controlled_streaming
+from consensus_opt.compression.parameters.factors import LEVELS, Bases, Sides, orthonormal
+from consensus_opt.compression.parameters.matrices import MIN_SIDE
+from consensus_opt.rounds import low_rank_reference as reference
+from consensus_opt.verify.engines import Trainer
+from consensus_opt.verify.job import VerifyJob
+from consensus_opt.verify.model import CPU, Data, Task, simulate
+
+_METHOD = controlled_streaming(compress="low_rank", share=0.5)
+_SIDE = 128
+_RANKS = {2: 32, 4: 16}
+"""The rank that this method sends of one square matrix with that side, by the number of workers."""
+_FLIPPED = 0.25
+"""After three steps, a flipped sign has changed less than this share of what the rounds do."""
+_HELD = 0.6
+"""After 16 steps, rounds leave at most this share of the distance that a worker has alone."""
+
+
+def check_arithmetic(job: VerifyJob) -> str:
+    """Compare the bases and the products of this rank's device with those in int64."""
+    random = np.random.RandomState(0)
+    shapes = (40, 300), (40, 77)
+    factors = [torch.from_numpy(random.randint(-LEVELS, LEVELS + 1, each)) for each in shapes]
+    values = [torch.from_numpy(random.standard_normal(each)).float() for each in shapes]
+    bases = Bases(*orthonormal([each[None].to(job.device, torch.int8) for each in factors]))
+    found = torch.zeros(300, 77, device=job.device)
+    bases.add(Sides(*(each[None].to(job.device) for each in values)), [found])
+    u, v = map(reference.orthonormal, factors)
+    if count := int((found.cpu() != reference.expand(values[0], values[1], u, v)).sum()):
+        return f"{count:,} of {found.numel():,} values differ from the products in int64"
+    return ""
+
+
+def check_simulation(job: VerifyJob, workers: int) -> str:
+    """Compare stacked workers on this rank's device with the reference."""
+    task = Task(_METHOD, torch.float32, [(_SIDE, _SIDE)], 3, replica_size=1, has_unequal_data=True)
+    gradients = _gradients(task, 0, workers)
+    (found,) = simulate(task, workers, job.device)
+    *_, expected = reference.train(gradients, _RANKS[workers])
+    error = (found[-1] - expected.flatten(1)).norm() / (expected + gradients.sum(0)).norm()
+    if not error <= _FLIPPED:
+        return f"the weights differ from the reference by {error:.0%} of the rounds' change"
+    return ""
+
+
+def check(job: VerifyJob, train: Trainer, dtype: torch.dtype = torch.float32) -> str:
+    """Train on unequal data; workers must keep one reference copy, and stay close. Collective."""
+    shapes = [(max(_SIDE, MIN_SIDE * job.replica_size), _SIDE)] * 3 + [(1, 7)]
+    task = Task(_METHOD, dtype, shapes, 16, job.replica_size, has_unequal_data=True)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        trained = train(job, task)
+    if trained.fault:
+        return trained.fault
+    if any("references of the compression differ" in str(each.message) for each in caught):
+        return "the workers' reference copies differ"
+    for layer, found in enumerate(trained.history):
+        alone = -_gradients(task, layer, job.workers).sum(0).flatten(1)
+        mean = alone.mean(0)
+        distance = float((found[-1] - mean).norm())
+        if not distance <= _HELD * (alone[job.worker] - mean).norm():
+            return f"the rounds leave layer {layer} at a distance of {distance:.3g} from the mean"
+    return ""
+
+
+def _gradients(task: Task, layer: int, workers: int) -> Tensor:
+    """Return those of a layer, in the shape ``(steps, workers, height, width)``."""
+    data = Data(task, layer, CPU)
+    return torch.stack([data.of_workers(workers, step) for step in range(task.steps)])

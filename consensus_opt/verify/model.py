@@ -1,0 +1,245 @@
+"""A model whose gradients are known exactly, and whose backward pass provokes races.
+
+The loss is linear in the weights, so the gradients are the data. These are small integers times
+powers of two, whose sums are exact in any order. No result depends on a matrix product, and so none
+depends on TF32 or on a nondeterministic kernel. Any rank can compute the gradients of all others.
+
+Nothing here makes the host wait for a GPU before the training has ended.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+import zlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cache, partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from consensus_opt import ConsensusOptimizer, Method, StackedTransport
+from consensus_opt.verify.job import VerifyJob
+
+PASSES = 2
+"""The backward passes that a step accumulates."""
+LOSS_SCALE = 256
+"""The loss scale with which a training starts, if it has one."""
+CPU = torch.device("cpu")
+_POOL = 1 << 19
+"""The number of random values, of which each gradient is a window of at most a half."""
+_DELAY_CYCLES = 4_000_000
+_DELAY_SECONDS = 0.001
+
+
+@dataclass(frozen=True)
+class Task:
+    """What to train.
+
+    Attributes:
+        method: The method between the workers.
+        dtype: That of the weights and of their gradients.
+        shapes: The shape of each layer's weight.
+        steps: The number of optimizer steps.
+        replica_size: The number of ranks in a worker.
+        inner: Creates the inner optimizer. By default it subtracts the gradient.
+        overflows: The steps, counted from 0, in which the last rank's gradients are not finite.
+            If there are any, the training scales its loss.
+        has_unequal_data: Whether each worker has a drift of its own, which only rounds can undo.
+    """
+
+    method: Method
+    dtype: torch.dtype
+    shapes: Sequence[tuple[int, ...]]
+    steps: int
+    replica_size: int
+    inner: Callable[[Any], torch.optim.Optimizer] = partial(torch.optim.SGD, lr=1.0)  # noqa: RUF009
+    overflows: Sequence[int] = ()
+    has_unequal_data: bool = False
+
+    @property
+    def may_take_local_steps(self) -> bool:
+        """Whether the workers may differ at the end."""
+        return not self.method.keeps_workers_identical or self.method.auto is not None
+
+    @property
+    def sizes(self) -> list[int]:
+        """The number of values in each layer."""
+        return [math.prod(shape) for shape in self.shapes]
+
+
+class Data:
+    """The gradients of one layer for all ranks and steps, in fp32.
+
+    For identical workers, they have columns of different magnitudes and a row of zeros. Under a
+    controller they have a common drift, which keeps its decisions far from their thresholds.
+    """
+
+    def __init__(self, task: Task, layer: int, device: torch.device) -> None:
+        self._layer = layer
+        self._ranks = task.replica_size
+        self._shape = task.shapes[layer]
+        # The integers are multiples of the odd factor of the replica size, so a mean is exact too.
+        odd = self._ranks // math.gcd(self._ranks, 16)
+        limit = 2**16 if task.dtype == torch.float32 else 2**8  # for a worker's sum
+        most = limit // (PASSES * self._ranks * odd)
+        unit = odd / 2 ** (odd * most).bit_length()
+        self._has_unequal_data = task.has_unequal_data
+        self._drift = 0
+        scales = torch.full(self._shape, unit)
+        if task.method.keeps_workers_identical and len(self._shape) == 2:
+            scales /= 2 ** (torch.arange(self._shape[1]) % 5)
+            scales[1] = 0
+        if task.method.steering is None and task.method.auto is None:
+            self._pool = _integers(most, device)
+        else:
+            noise = max(1, most // 8)
+            self._pool = _integers(noise, device)
+            self._drift = most - noise
+        self._scales = scales.to(device)
+
+    def _window(self, key: str) -> Tensor:
+        start = zlib.crc32(f"{self._layer} {key}".encode()) % (_POOL // 2)
+        return self._pool[start : start + math.prod(self._shape)].view(self._shape)
+
+    def of_pass(self, rank: int, step: int, number: int) -> Tensor:
+        """Return a rank's gradient in one backward pass."""
+        values = self._window(f"{rank} {step} {number}")
+        if self._drift:
+            drift = f"drift {rank // self._ranks}" if self._has_unequal_data else "drift"
+            values = values.add(self._window(drift).sign(), alpha=self._drift)
+        return values * self._scales
+
+    def of_rank(self, rank: int, step: int) -> Tensor:
+        """Return the gradient that a rank accumulates in a step."""
+        return torch.stack([self.of_pass(rank, step, number) for number in range(PASSES)]).sum(0)
+
+    def of_workers(self, workers: int, step: int) -> Tensor:
+        """Return each worker's mean gradient in a step, stacked."""
+        sums = self._scales.new_zeros(workers, *self._shape)
+        for rank in range(workers * self._ranks):
+            sums[rank // self._ranks].add_(self.of_rank(rank, step))
+        return sums.div_(self._ranks)
+
+
+@cache
+def _integers(most: int, device: torch.device) -> Tensor:
+    random = np.random.RandomState(0)  # NumPy never changes this stream
+    return torch.from_numpy(random.randint(-most, most + 1, _POOL)).to(device, torch.float32)
+
+
+class Model(nn.Module):
+    """A chain of layers, each of which adds the inner product of its weight and its data.
+
+    Worker 0 starts from zeros. The others start elsewhere, so they depend on the first broadcast.
+    """
+
+    def __init__(self, task: Task, job: VerifyJob) -> None:
+        super().__init__()
+        self._layers = [_Layer(task, layer, job) for layer in range(len(task.shapes))]
+        self.layers = nn.ModuleList(self._layers)
+        self._zero = torch.zeros((), dtype=task.dtype, device=job.device)
+        self._overflows = task.overflows if job.rank == job.world.size - 1 else ()
+
+    def forward(self, step: int, number: int) -> Tensor:
+        """Return the loss of a step's pass with this number."""
+        loss = self._zero.clone().requires_grad_()
+        for layer in self.layers:
+            loss = layer(loss, step, number)
+        return loss * math.inf if step in self._overflows else loss
+
+    def history(self) -> list[Tensor]:
+        """Return for each layer the weights that its forward pass saw after 0, 1, ... steps."""
+        return [layer.seen.cpu().flatten(1) for layer in self._layers]
+
+
+class _Layer(nn.Module):
+    def __init__(self, task: Task, layer: int, job: VerifyJob) -> None:
+        super().__init__()
+        shape = task.shapes[layer]
+        start = torch.full(shape, job.worker, dtype=task.dtype, device=job.device)
+        self.weight = nn.Parameter(start)
+        self.seen = start.new_full((task.steps + 1, *shape), torch.nan)
+        self._data = Data(task, layer, job.device)
+        self._rank = job.rank
+        self._roll_call = job.roll_call
+        self._recent_bytes = [size * task.dtype.itemsize for size in task.sizes[layer : layer + 3]]
+
+    def forward(self, loss: Tensor, step: int, number: int) -> Tensor:
+        self._roll_call.progress += 1
+        if number == 0:
+            self.seen[step].copy_(self.weight.detach())
+        data = self._data.of_pass(self._rank, step, number).to(self.seen.dtype)
+        loss = loss + (self.weight * data).sum()
+        if loss.requires_grad:
+            loss.register_hook(lambda _: self._provoke_races(step, number))  # type: ignore[no-untyped-call]
+        return loss
+
+    def _provoke_races(self, step: int, number: int) -> None:
+        """Overwrite the memory that the later layers have just freed, and let one rank be late.
+
+        The messages of the other ranks then stay in flight while their backward passes go on. The
+        late rank's GPU falls behind its host, so a stream that fails to wait reads too early.
+        """
+        self._roll_call.progress += 1
+        device = self.seen.device
+        sizes = [size // part for size in self._recent_bytes for part in (1, 4, 8)]
+        # These bytes are NaN in each floating-point type. All tensors are freed at once.
+        _ = [torch.full((size,), 0xFF, dtype=torch.uint8, device=device) for size in sizes]
+        if number == PASSES - 1 and self._rank == step % 3:
+            if device.type == "cuda":
+                torch.cuda._sleep(_DELAY_CYCLES)  # type: ignore[no-untyped-call]
+            else:
+                time.sleep(_DELAY_SECONDS)
+
+
+def simulate(task: Task, workers: int, device: torch.device) -> list[Tensor]:
+    """Train stacked workers; return each layer's weights as ``(steps + 1, workers, size)``."""
+    data = [Data(task, layer, CPU) for layer in range(len(task.shapes))]
+    zeros = [torch.zeros(workers, *each, dtype=task.dtype, device=device) for each in task.shapes]
+    weights = [nn.Parameter(each) for each in zeros]
+    history = [each.new_zeros(task.steps + 1, *each.shape) for each in zeros]
+    transport = StackedTransport(workers)
+    optimizer = ConsensusOptimizer(task.inner(weights), task.method, transport=transport)
+    for step in range(task.steps):
+        for weight, of_layer in zip(weights, data, strict=True):
+            weight.grad = of_layer.of_workers(workers, step).to(weight)
+            if step in task.overflows:  # without momentum, this is the same as a skipped step
+                weight.grad[-1] = 0
+        optimizer.step()
+        for weight, seen in zip(weights, history, strict=True):
+            seen[step + 1] = weight.detach()
+    optimizer.synchronize()
+    return [seen.cpu().flatten(2) for seen in history]
+
+
+def rounding(dtype: torch.dtype) -> float:
+    """Return the relative error that is allowed, because a backend adds in an order of its own."""
+    last_bits = 32 if dtype == torch.float32 else 4
+    return last_bits * torch.finfo(dtype).eps
+
+
+def peaks(history: Tensor) -> Tensor:
+    """Return the largest magnitude up to each step; the steps are the first axis."""
+    return history.flatten(1).float().abs().amax(1).cummax(0).values
+
+
+def difference(
+    found: Tensor,
+    expected: Tensor,
+    tolerance: Tensor | float = 0.0,
+    first_step: int = 0,
+) -> str:
+    """Describe the first step whose weights differ by more than its tolerance, if any."""
+    gaps = (found.float() - expected.float()).abs_()
+    tolerances = torch.as_tensor(tolerance).expand(len(gaps))
+    for step, (gap, allowed) in enumerate(zip(gaps, tolerances, strict=True), first_step):
+        if count := gap.numel() - int((gap <= allowed).sum()):
+            largest = float(gap.max())
+            return (
+                f"after step {step} in {count:,} of {gap.numel():,} values, by up to {largest:.3g}"
+            )
+    return ""

@@ -1,0 +1,263 @@
+"""The rows of ``verify``, in the order in which they run, and what each of them needs."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sysconfig
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+
+import torch
+
+from consensus_opt import controlled_streaming, gossip_sgd, local_sgd, streaming
+from consensus_opt.compression.cpu import is_built
+from consensus_opt.compression.gradients import cpu_codec
+from consensus_opt.compression.gradients import self_check as gradient_check
+from consensus_opt.compression.parameters import cpu_signs, self_check
+from consensus_opt.verify import (
+    auto,
+    common_model,
+    engines,
+    gradients,
+    local_steps,
+    low_rank,
+    prefix,
+    scripts,
+    unedited,
+    zero,
+)
+from consensus_opt.verify.engines import Trainer
+from consensus_opt.verify.job import VerifyJob
+from consensus_opt.verify.local_steps import CONTROLLED, DPPF, GOSSIP, STREAMING
+from consensus_opt.verify.table import Check, Row
+
+_FP32 = torch.float32
+_BF16 = torch.bfloat16
+_WHOLE_MODEL = controlled_streaming(share=1, delay=1)
+"""It sends all parts in each step, so its result does not depend on how a job cuts them."""
+
+
+def select(texts: Sequence[str]) -> list[Row]:
+    """Return the rows that have one of these texts in their name; without texts, all rows."""
+    rows = [*_on_each_rank(), *_between_ranks()]
+    if not texts:
+        return rows
+    names = [row.name for row in rows]
+    selected: set[str] = set()
+    for text in texts:
+        matches = {name for name in names if text.lower() in name.lower()}
+        if not matches:
+            raise ValueError(
+                f"--only is {text!r}, which is in no row's name; write a part of one of these: "
+                + "; ".join(names)
+            )
+        selected |= matches
+    # Any of them may be the first to use the kernels.
+    return [row._replace(compiles=True) for row in rows if row.name in selected]
+
+
+def _on_each_rank() -> Iterator[Row]:
+    for name, source, has_kernels in (
+        ("quantized gradients", cpu_codec.SOURCE, gradient_check.has_kernels),
+        ("one-bit messages", cpu_signs.SOURCE, self_check.has_kernels),
+    ):
+        compare = {"against plain operations": partial(_compare_kernels, has_kernels)}
+        yield Row(f"kernels: {name}", compare, [partial(_lacks_kernels, source)], compiles=True)
+    quantized = {
+        "fp32": partial(gradients.check_simulation, workers=3, dtype=_FP32),
+        "bf16": partial(gradients.check_simulation, workers=2, dtype=_BF16),
+        "8 bits": partial(gradients.check_simulation, workers=4, dtype=_FP32, bits=8),
+        "2 bits": partial(gradients.check_simulation, workers=3, dtype=_FP32, bits=2),
+    }
+    yield Row("simulation: quantized gradients", quantized, compiles=True)
+    for name, formula in (
+        ("controlled streaming", CONTROLLED),
+        ("streaming", STREAMING),
+        ("gossip", GOSSIP),
+        ("DPPF", DPPF),
+    ):
+        check = partial(local_steps.check_simulation, formula=formula)
+        checks = {f"{workers} workers": partial(check, workers=workers) for workers in (2, 4)}
+        yield Row(f"simulation: {name}", checks)
+    factors: dict[str, Check] = {"exact products": low_rank.check_arithmetic}
+    for workers in 2, 4:
+        factors[f"{workers} workers"] = partial(low_rank.check_simulation, workers=workers)
+    yield Row("simulation: low-rank messages", factors)
+
+
+def _between_ranks() -> Iterator[Row]:
+    needs_torch: list[Check] = [partial(VerifyJob.why_not, engine="torch")]
+    needs_deepspeed: list[Check] = [partial(VerifyJob.why_not, engine="deepspeed"), zero.start]
+    needs_mpi: list[Check] = [partial(VerifyJob.why_not, engine="mpi"), _start_mpi]
+    needs_horovod: list[Check] = [partial(VerifyJob.why_not, engine="horovod"), _start_horovod]
+
+    yield from _of_backend("DDP", engines.ddp, needs_torch)
+    yield Row("DDP: quantized_hook", _quantized(engines.hook), needs_torch)
+    yield Row("FSDP2: quantized gradients", _quantized(engines.fsdp2), needs_torch)
+    yield Row("FSDP2: local steps", _in_shards(engines.fsdp2, engines.fsdp2), needs_torch)
+    yield Row("FSDP2: auto", _auto(engines.fsdp2), needs_torch)
+    stages = [partial(zero.train, stage=stage) for stage in range(4)]
+    for stage, train in enumerate(stages):
+        checks = _quantized(train)
+        yield Row(f"ZeRO-{stage}: quantized gradients", checks, needs_deepspeed)
+    yield Row("ZeRO: local steps", _in_shards(stages[3], stages[2]), needs_deepspeed)
+    yield Row("ZeRO: auto", _auto(stages[2]), needs_deepspeed)
+    yield from _of_backend("MPI", engines.mpi, needs_mpi)
+    yield from _of_backend("Horovod", engines.horovod, needs_horovod)
+
+    # These come last, because their patches stay.
+    for name, plain, needs in (
+        ("DDP", engines.unedited_ddp, needs_torch),
+        ("DeepSpeed", partial(zero.train, stage=2, is_unedited=True), needs_deepspeed),
+        ("Horovod", engines.unedited_horovod, needs_horovod),
+    ):
+        check = partial(gradients.check, train=plain, dtype=_FP32)
+        yield Row(f"consensus-opt run: {name}", {"fp32": check}, [*needs, _is_under_run])
+    for name, script, needs in (
+        ("DDP", scripts.Script, needs_torch),
+        ("FSDP2", scripts.FullyShardedScript, needs_torch),
+        ("DeepSpeed", scripts.DeepSpeedScript, needs_deepspeed),
+        ("Horovod", scripts.HorovodScript, needs_horovod),
+    ):
+        yield Row(f"consensus-opt run --method: {name}", _unedited(script), [*needs, _is_under_run])
+        looks = {"evaluations and exports": partial(common_model.check, kind=script)}
+        checks = {"the command": prefix.check_command, **looks}
+        yield Row(f"the common model: {name}", checks, [*needs, _is_under_run])
+
+
+def _unedited(script: type[scripts.Script]) -> dict[str, Check]:
+    checks: dict[str, Check] = {"the command": prefix.check_command}
+    for name, inner in unedited.OPTIMIZERS.items():
+        check = partial(unedited.check, kind=script, inner=inner)
+        checks[f"controlled_streaming with {name}"] = check
+    return checks
+
+
+def _of_backend(name: str, train: Trainer, needs: list[Check]) -> Iterator[Row]:
+    quantized = _quantized(train)
+    for bits in 8, 2:
+        quantized[f"{bits} bits"] = partial(gradients.check, train=train, dtype=_FP32, bits=bits)
+    by_rank = {key: partial(_with_each_rank_a_worker, check) for key, check in quantized.items()}
+    yield Row(f"{name}: quantized gradients", by_rank, needs)
+    yield Row(f"{name}: nodes of several ranks", quantized, [*needs, _lacks_nodes])
+
+    check = partial(local_steps.check, train=local_steps.comparing_nodes(train))
+    controlled = partial(check, method=CONTROLLED.method)
+    with_adam = partial(controlled, uses_adam=True)
+    streamed = {
+        "SGD": partial(_with_simulated_parts, controlled),
+        "AdamW": partial(_with_simulated_parts, with_adam),
+        "GradScaler": partial(_with_simulated_parts, partial(controlled, overflows=[5])),
+        "blocking": partial(check, method=controlled_streaming(share=2)),
+        "bf16": partial(check, method=_WHOLE_MODEL, dtype=_BF16),
+        "low rank": partial(low_rank.check, train=local_steps.comparing_nodes(train)),
+        "uncompressed": partial(check, method=STREAMING.method),
+        "fp16 messages": partial(check, method=streaming()),
+    }
+    yield Row(f"{name}: streaming", streamed, needs)
+    gossip = {
+        "fp32": partial(check, method=GOSSIP.method),
+        "bf16": partial(check, method=GOSSIP.method, dtype=_BF16),
+        "overlapped": partial(check, method=gossip_sgd("one_peer_exponential", overlap=True)),
+    }
+    yield Row(f"{name}: gossip", gossip, needs)
+    periodic = {
+        "fp32": partial(check, method=DPPF.method),
+        "bf16": partial(check, method=DPPF.method, dtype=_BF16),
+        "delayed local SGD": partial(check, method=local_sgd(2, delay=1)),
+    }
+    yield Row(f"{name}: DPPF and local SGD", periodic, needs)
+    yield Row(f"{name}: auto", _auto(train), needs)
+
+
+def _auto(train: Trainer) -> dict[str, Check]:
+    return {
+        "the real link": partial(auto.check_measured, train=train),
+        "a slow link": partial(auto.check_change, train=train),
+        "data that differ": partial(auto.check_unequal_data, train=train),
+    }
+
+
+def _quantized(train: Trainer) -> dict[str, Check]:
+    check = partial(gradients.check, train=train)
+    return {"fp32": partial(check, dtype=_FP32), "bf16": partial(check, dtype=_BF16)}
+
+
+def _in_shards(streamed: Trainer, periodic: Trainer) -> dict[str, Check]:
+    check = partial(local_steps.check, is_sharded=True)
+    streamed, periodic = map(local_steps.comparing_nodes, (streamed, periodic))
+    return {
+        "streaming": partial(check, train=streamed, method=_WHOLE_MODEL),
+        "low rank": partial(low_rank.check, train=streamed),
+        "low rank in bf16": partial(low_rank.check, train=periodic, dtype=_BF16),
+        "DPPF": partial(check, train=periodic, method=DPPF.method),
+    }
+
+
+def _with_each_rank_a_worker(check: Check, job: VerifyJob) -> str:
+    return check(replace(job, replica_size=1))
+
+
+def _with_simulated_parts(check: Check, job: VerifyJob) -> str:
+    """Cut the model as the simulation does, which more than two nodes of several ranks do not."""
+    return check(job) if job.workers == 2 else _with_each_rank_a_worker(check, job)
+
+
+def _compare_kernels(has_kernels: Callable[[torch.device], bool], job: VerifyJob) -> str:
+    """Return the warning with which a training would fall back to the plain operations."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        if has_kernels(job.device):
+            return ""
+    return " ".join(str(caught[-1].message).split()) if caught else "they do not work"
+
+
+def _lacks_kernels(source: Path, job: VerifyJob) -> str:
+    if os.environ.get("CONSENSUS_OPT_KERNELS") == "0":
+        return "CONSENSUS_OPT_KERNELS is 0"
+    if job.device.type == "cuda":
+        return _lacks_compiler() if find_spec("triton") else "Triton is not installed"
+    return "" if is_built(source) else "they were not compiled; see consensus-opt doctor"
+
+
+def _lacks_compiler() -> str:
+    """Look for what Triton needs to build the extension module that launches a kernel."""
+    names = [os.environ["CC"]] if "CC" in os.environ else ["gcc", "clang"]
+    if not any(map(shutil.which, names)):
+        return f"Triton finds no C compiler ({' or '.join(names)}); install one, or name it in CC"
+    if not Path(sysconfig.get_path("include", "posix_prefix"), "Python.h").exists():
+        return "Triton needs Python's C headers; install them, as with apt install python3-dev"
+    return ""
+
+
+def _lacks_nodes(job: VerifyJob) -> str:
+    if job.replica_size > 1:
+        return ""
+    return "it needs equal nodes of several consecutive ranks, or 4 ranks on one node"
+
+
+def _is_under_run(_: VerifyJob) -> str:
+    is_patched = os.environ.get("PYTHON_CONSENSUS_OPT")
+    return "start verify without consensus-opt run for this row" if is_patched else ""
+
+
+def _start_mpi(job: VerifyJob) -> str:
+    from consensus_opt.backends.mpi.runtime import MPI
+
+    return _is_of_another_mpi("mpi4py", MPI.COMM_WORLD.size, job)
+
+
+def _start_horovod(job: VerifyJob) -> str:
+    from consensus_opt.backends.horovod import hvd
+
+    hvd.init()
+    return _is_of_another_mpi("Horovod", hvd.size(), job)
+
+
+def _is_of_another_mpi(name: str, size: int, job: VerifyJob) -> str:
+    return "" if size == job.world.size else f"{name} was built for another MPI than the launcher's"

@@ -1,0 +1,261 @@
+"""Training scripts that do not know this package, for ``consensus-opt run --method``.
+
+Each has a loss scale, buffers and a checkpoint, as its library's manual shows them. None needs a
+shared file system. Their calls are collective, but see ``may_look_alone``.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import tempfile
+from contextlib import nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from consensus_opt.backends.stores import machine
+from consensus_opt.integrations.deepspeed import consensus_of, library
+from consensus_opt.patching import patched
+from consensus_opt.transports import plain_values
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
+from consensus_opt.verify import engines, zero
+from consensus_opt.verify.job import VerifyJob
+from consensus_opt.verify.model import CPU, LOSS_SCALE, PASSES, Model, Task
+
+_WRITTEN_STEP = 7
+
+
+class ModelWithBuffers(Model):
+    """Also has the statistics of BatchNorm, which depend on the rank and the step.
+
+    An overflow spoils them too. Into ``table``, which is no statistic, each rank writes once.
+    """
+
+    table: Tensor
+
+    def __init__(self, task: Task, job: VerifyJob) -> None:
+        super().__init__(task, job)
+        self.norm = nn.BatchNorm1d(4, affine=False, device=job.device, dtype=task.dtype)
+        inputs = torch.arange(8, device=job.device).view(2, 4) * (1 + job.rank / job.world.size)
+        self._inputs = inputs.to(task.dtype)
+        self._rank = job.rank
+        self.register_buffer("table", self._inputs.new_zeros(4))
+
+    def forward(self, step: int, number: int) -> Tensor:
+        self.norm(self._inputs + (math.inf if step in self._overflows else step))
+        if self.training and step == _WRITTEN_STEP:
+            self.table.fill_(1 + self._rank)
+        return super().forward(step, number)
+
+    def statistics(self) -> Tensor:
+        """Return a copy of BatchNorm's buffers."""
+        return torch.cat([each.flatten().float() for each in self.norm.buffers()])
+
+
+class Script:
+    """A script with DistributedDataParallel, in which rank 0 saves and all ranks load.
+
+    Attributes:
+        module: What the script calls in place of the model.
+        inner: The optimizer that the script has constructed.
+        optimizer: What the script steps in place of that.
+    """
+
+    dtype = torch.float32
+    averages_first_step = True
+    """Whether the prefix takes over only in the first step, after its gradients are averaged."""
+    saves_all_workers = False
+    broadcasts_buffers = True
+    """Whether the library gives all ranks rank 0's buffers while they train."""
+    may_look_alone = True
+    """Whether one rank can evaluate and export the model without the others."""
+
+    def __init__(self, job: VerifyJob, task: Task) -> None:
+        self._job = job
+        self.model = ModelWithBuffers(task, job)
+        self.module: Any = self._distribute()
+        self.inner = task.inner(self.model.parameters())
+        self.optimizer: Any = self.inner
+        self._scaler = engines.scaler_for(job, task)
+
+    def _distribute(self) -> nn.Module:
+        return engines.in_ddp(self.model)
+
+    def backward(self, step: int) -> None:
+        """Compute the gradients of a step."""
+        engines.accumulate(self.module, self.optimizer, self._scaler, step)
+
+    def update(self) -> None:
+        """Take the step, or skip it after an overflow."""
+        self._scaler.step(self.optimizer)
+        self._scaler.update()
+
+    def loss_scale(self) -> float:
+        """Return the current one."""
+        return self._scaler.get_scale()
+
+    def evaluate(self, step: int) -> list[Tensor]:
+        """Return each layer's flattened weights, as a validation before this step sees them."""
+        self.model.eval()
+        with torch.no_grad():
+            self.model(step, 0)
+        self.model.train()
+        return [seen[step].clone() for seen in self.model.history()]
+
+    def export(self) -> dict[str, Tensor]:
+        """Return a copy of the model's state dict."""
+        return {name: each.to(CPU, copy=True) for name, each in self._state_dict().items()}
+
+    def _state_dict(self) -> dict[str, Any]:
+        return self.model.state_dict()
+
+    def save(self) -> Any:
+        """Return what ``load`` needs."""
+        return from_rank_0(self._job, [each.state_dict() for each in self._saved()])
+
+    def load(self, checkpoint: Any) -> None:
+        """Resume from the result of ``save``."""
+        for each, state in zip(self._saved(), checkpoint, strict=True):
+            each.load_state_dict(state)
+
+    def _saved(self) -> list[Any]:
+        return [self.model, self.optimizer, self._scaler]
+
+    def close(self) -> None:
+        """Free what the garbage collector does not."""
+
+
+class FullyShardedScript(Script):
+    """Shards the model over all ranks with FSDP2, and saves full state dicts."""
+
+    broadcasts_buffers = False
+    may_look_alone = False
+
+    def _distribute(self) -> nn.Module:
+        from torch.distributed.device_mesh import init_device_mesh
+        from torch.distributed.fsdp import fully_shard
+
+        mesh = init_device_mesh(self._job.device.type, (self._job.world.size,))
+        for module in *self.model.layers, self.model:
+            fully_shard(module, mesh=mesh)
+        return self.model
+
+    def _state_dict(self) -> dict[str, Any]:
+        from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
+
+        return get_model_state_dict(self.model, options=StateDictOptions(full_state_dict=True))
+
+    def save(self) -> Any:
+        from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict
+
+        options = StateDictOptions(full_state_dict=True)
+        states = get_state_dict(self.model, self.optimizer, options=options)
+        return from_rank_0(self._job, [*states, self._scaler.state_dict()])
+
+    def load(self, checkpoint: Any) -> None:
+        from torch.distributed.checkpoint.state_dict import StateDictOptions, set_state_dict
+
+        model, optimizer, scaler = checkpoint
+        set_state_dict(
+            self.model,
+            self.optimizer,
+            model_state_dict=model,
+            optim_state_dict=optimizer,
+            options=StateDictOptions(full_state_dict=True),
+        )
+        self._scaler.load_state_dict(scaler)
+
+
+class HorovodScript(Script):
+    """Rank 0 loads the checkpoint, and Horovod broadcasts it."""
+
+    averages_first_step = False
+    broadcasts_buffers = False
+
+    def __init__(self, job: VerifyJob, task: Task) -> None:
+        import horovod.torch as hvd
+
+        super().__init__(job, task)
+        self._hvd = hvd
+        named = self.model.named_parameters()
+        self.optimizer = hvd.DistributedOptimizer(
+            self.inner, named, backward_passes_per_step=PASSES
+        )
+        hvd.broadcast_parameters(self.model.state_dict(), root_rank=0)
+
+    def _distribute(self) -> nn.Module:
+        return self.model
+
+    def update(self) -> None:
+        self.optimizer.synchronize()
+        with self.optimizer.skip_synchronize():
+            super().update()
+
+    def load(self, checkpoint: Any) -> None:
+        if self._job.rank == 0:
+            super().load(checkpoint)
+        self._hvd.broadcast_parameters(self.model.state_dict(), root_rank=0)
+        self._hvd.broadcast_optimizer_state(self.optimizer, root_rank=0)
+        self._scaler.load_state_dict(checkpoint[-1])
+
+
+class DeepSpeedScript(Script):
+    """Trains in fp16 at ZeRO stage 2, and saves to a temporary folder on each node."""
+
+    dtype = torch.float16
+    averages_first_step = False
+    saves_all_workers = True
+    broadcasts_buffers = False
+
+    def __init__(self, job: VerifyJob, task: Task) -> None:
+        super().__init__(job, task)
+        power = LOSS_SCALE.bit_length() - 1
+        config = zero.config_for(task, stage=2) | {
+            "fp16": {"enabled": True, "initial_scale_power": power, "hysteresis": 1},
+            "checkpoint": {"use_node_local_storage": True},
+        }
+        deepspeed = library.import_deepspeed()
+        # On a CPU, DeepSpeed asks for fast matrix products in fp16, of which this model has none.
+        allowing_fp16 = patched(deepspeed.get_accelerator(), is_fp16_supported=lambda: True)
+        with allowing_fp16 if job.device.type == "cpu" else nullcontext():
+            engine, *_ = deepspeed.initialize(model=self.model, optimizer=self.inner, config=config)
+        self.module = engine
+
+    def _distribute(self) -> nn.Module:
+        return self.model
+
+    def backward(self, step: int) -> None:
+        for number in range(PASSES):
+            if number:
+                self.module.step()  # it only counts the pass
+            self.module.backward(PASSES * self.module(step, number))
+
+    def update(self) -> None:
+        self.module.step()
+
+    def loss_scale(self) -> float:
+        return float(self.module.optimizer.loss_scale)
+
+    def save(self) -> Any:
+        own = tempfile.TemporaryDirectory(prefix="consensus-opt-verify-")
+        texts = gather_texts(self._job.world, json.dumps([machine(), own.name]))
+        folder = next(name for node, name in map(json.loads, texts) if node == machine())
+        self.module.save_checkpoint(folder)
+        return folder, own  # the folder is removed with that object
+
+    def load(self, checkpoint: Any) -> None:
+        folder, own = checkpoint
+        self.module.load_checkpoint(folder)
+        gather_numbers(self._job.world, [0])  # a barrier
+        own.cleanup()
+
+    def close(self) -> None:
+        engines.close(self._job, consensus_of(self.module))
+        self.module.destroy()
+
+
+def from_rank_0(job: VerifyJob, value: Any) -> Any:
+    """Return what rank 0 would write with ``torch.save``, as each rank would load it."""
+    return plain_values.all_gather(job.world.gather, value)[0]
