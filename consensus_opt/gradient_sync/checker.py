@@ -1,4 +1,4 @@
-"""Connects an optimizer or a hook to the comparisons of identical workers in ``_comparison``."""
+"""Connects an optimizer or a hook to the comparisons of identical workers in ``comparison.py``."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ def _upgraded(value: Any) -> Any:
     arguments = {name: _upgraded(each) for name, each in value["arguments"].items()}
     if "gradient_bits" in arguments:
         arguments.pop("column_scales", None)
-    if path == "consensus_opt.methods.auto:Decision":
+    if path == "consensus_opt.methods._auto:Decision":
         arguments = _decision(arguments)
     if path.startswith(("consensus_opt.", "torch.optim.")):
         return {"type": path.partition(":")[2], **arguments}

@@ -8,7 +8,7 @@ copy r. The files are below ``rounds/``, except for ``methods/default_rule.py`` 
     -----------------------------------------------------------  --------------------------------
     forward, backward                                            round t is in flight
      1  has the script modified x?       streaming/writes.py
-     2  wait for round t, check it       _agreement/  <--------  done
+     2  wait for round t, check it       agreement/  <---------  done
      3  estimate the distance            streaming/meter.py
      4  decide how much to send          default_rule.py
      5  keep or rebuild r                streaming/feedback.py
