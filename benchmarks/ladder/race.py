@@ -90,7 +90,7 @@ class _Race:
         self._take(1)
         if self._job.fast_link:
             self._take(_FLAPPING_STEPS - 1)
-        while not training.optimizer._tuner.is_settled and self._steps < _LONGEST_START:
+        while not training.optimizer._choices.tuner.is_settled and self._steps < _LONGEST_START:
             self._take(1)
         return self._steps, training.slowest(training.now() - begun)
 
@@ -100,7 +100,7 @@ class _Race:
 
     def take_turn(self) -> float:
         """Return the mean step of a turn. Its first meets the other's round, and is left out."""
-        if tuner := self._training.optimizer._tuner:
+        if tuner := self._training.optimizer._choices.tuner:
             tuner._members.stopwatch.running = None  # the other's turn is no step of this job
         self._take(1)
         return self.mean_step(_TURN)
@@ -137,7 +137,7 @@ class _Race:
 
 def _in_turns(job: Job, race: _Race, training: RealTraining) -> Run:
     """Time `auto()` beside the fastest method, or the next one if it comes to rule that out."""
-    tuner = training.optimizer._tuner
+    tuner = training.optimizer._choices.tuner
     step = race.mean_step(_TRIAL)
     training.set_link(_NO_LINK)
     twin = _Race(job, training.twin())
@@ -172,7 +172,7 @@ def _race(rank: int, job: Job, namespaces: list[str]) -> Run:
         found["auto"] = race.mean_step(_AUTO_STEPS)
     if not job.fast_link:
         found |= {"start_steps": steps, "start": seconds - steps * found["auto"]}
-    rungs = training.optimizer._tuner.rungs
+    rungs = training.optimizer._choices.tuner.rungs
     running = replace(training.optimizer.method, auto=None)
     chosen = next(each for each in rungs if each.method == running)
     found["chosen"] = chosen.name

@@ -22,6 +22,7 @@ from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import Single, Stacked, Training, fit, score
 from consensus_opt import ConsensusOptimizer, Method, NotFiniteError, RoundRecord, StackedTransport
 from consensus_opt.gradient_sync.exchange import Exchange
+from consensus_opt.optimizer.choices import Choices
 from consensus_opt.patching import patched
 
 DDP, LINE = "DDP", "controlled_streaming()"
@@ -102,7 +103,7 @@ def _with_method(training: Training, n: int, method: Method, seed: int) -> Run:
         places = ({"transport": StackedTransport(n)} for _ in training.optimizers)
     optimizers = zip(workers.optimizers(), places, strict=True)
     # These runs show where streaming loses, which is why it falls back in a user's job.
-    with Warnings().listening() as heard, patched(ConsensusOptimizer, _falls_back=False):
+    with Warnings().listening() as heard, patched(Choices, falls_back=False):
         wrapped = [wrap(each, method, **place) for each, place in optimizers]
         workers.is_averaged_later = lambda: wrapped[0].method.keeps_workers_identical
         try:

@@ -23,7 +23,6 @@ from consensus_opt.backends import memory
 from consensus_opt.compression.parameters import ONE_BIT
 from consensus_opt.compression.parameters.matrices import Split
 from consensus_opt.gradient_sync.exchange import FRUGAL_PASSES
-from consensus_opt.gradient_sync.steps import GradientSteps
 from consensus_opt.log import LOG
 from consensus_opt.methods import Method
 from consensus_opt.methods.auto import MAX_GAP, Auto, Decision
@@ -49,8 +48,6 @@ _MOMENTS = 2
 _NO_LINK = 1e-9
 """The link of stacked workers, which share one process."""
 _RISKS, _KINDS = list(optimizers.RISKS), list(ladder.STREAMING_GAPS)
-_IN_JOIN = "the script uses DDP's join(), in which its ranks cannot stop together"
-_IN_GRAPH = "a CUDA graph has captured the exchange of gradients"
 
 
 class _Findings(NamedTuple):
@@ -70,7 +67,6 @@ def prepare_start(keeper: Keeper) -> None:
     workers = context.transport.size
     if auto is None or auto.link or auto.decision or workers == 1 or context.transport.batch:
         return
-    assert isinstance(keeper, GradientSteps)
     trained = context.trained(())
     device = next((each.device for each in trained if each.is_cuda), torch.device("cpu"))
     _, risk = optimizers.examine(context.engine.base_optimizer, workers)
@@ -79,9 +75,8 @@ def prepare_start(keeper: Keeper) -> None:
         values, has_risk = survey.largest(context, [sum(p.numel() for p in trained), bool(risk)])
     size = Job(int(values) * context.shards.size, workers).sends(ladder.QUANTIZED_BYTES)
     keeper.monitor.log.bandwidth = link.bandwidth
-    if size > _LONG_MESSAGE * link.bandwidth and not has_risk:
-        keeper.exchange.frugal_values = FRUGAL_PASSES * int(values)
-    keeper.exchange.holds_buckets = True  # or the first step's messages would hide its computation
+    is_frugal = size > _LONG_MESSAGE * link.bandwidth and not has_risk
+    keeper.prepare_first_step(FRUGAL_PASSES * int(values) if is_frugal else 0)
     keeper.monitor.began = time.perf_counter()
 
 
@@ -121,12 +116,10 @@ class Tuner:
         x = _parameters(keeper)
         params = x.numel // context.transport.size if context.transport.batch else x.numel
         own = members.all[self._number]._replace(params=params, step=members.steps)
-        sketch = None
-        if isinstance(keeper, GradientSteps):
-            sketch = None if keeper.exchange.sketch is None else keeper.exchange.sketch.take()
-            has_ratio = keeper.trust_ratio.is_found if keeper.trust_ratio else False
-            own = own._replace(is_examining=has_ratio is None)
-            own = own._replace(risk="trust ratio") if has_ratio else own
+        sketch = None if keeper.sketch is None else keeper.sketch.take()
+        has_ratio = keeper.trust_ratio.is_found if keeper.trust_ratio else False
+        own = own._replace(is_examining=has_ratio is None)
+        own = own._replace(risk="trust ratio") if has_ratio else own
         members.all[self._number] = own
         members.note_step(self._number, sketch, x.device)
         if self._surveys < members.surveys:
@@ -140,23 +133,16 @@ class Tuner:
         has_grown = members.surveyed < len(members.all)
         if members.steps == 2 and (members.climb.phase is Phase.START or has_grown):
             return members.surveys < 2  # a header would delay it by a step, which may be dear
-        if isinstance(keeper, GradientSteps):
-            return keeper.exchange.checker.granted > members.surveys
-        is_asked = keeper.monitor.granted > members.surveys
+        is_asked = keeper.granted_survey > members.surveys
         return is_asked or _data_differ(keeper) or _is_too_far(keeper)
 
     def _is_stuck(self, keeper: Keeper) -> bool:
-        """Tell whether the method has to stay. For identical workers, say why once."""
-        if not isinstance(keeper, GradientSteps):
-            return keeper.context.join is not None
-        is_in_join = keeper.exchange.checker.is_in_join
-        if not (is_in_join or keeper.exchange.is_captured):
-            return False
-        if not self._has_given_up:
-            reason = _IN_JOIN if is_in_join else _IN_GRAPH
+        """Tell whether the method has to stay; if it stays for good, say why once."""
+        reason = keeper.why_method_stays()
+        if reason and not self._has_given_up:
+            self._has_given_up = True
             keeper.monitor.log.note_decision(f"auto() keeps its method, because {reason}.")
-        self._has_given_up = True
-        return True
+        return bool(reason) or keeper.context.join is not None
 
     def prepare_step(self, keeper: Keeper) -> None:
         """Set up the coming step; call it after a step, and after the change that follows it."""
@@ -171,11 +157,7 @@ class Tuner:
         window = members.window if self._given_link is None else Window()
         is_wanted = members.climb.calls_for_survey(members.steps, window)
         request = members.surveys + 1 if is_wanted else 0
-        if isinstance(keeper, GradientSteps):
-            keeper.exchange.checker.request = request
-            keeper.exchange.checker.is_urgent = self._given_link is None or not self.is_settled
-        else:
-            keeper.context.diagnostics.request = request
+        keeper.ask_for_survey(request, is_urgent=self._given_link is None or not self.is_settled)
 
     # ------------------------------------------------------------------ a survey
 
@@ -208,7 +190,7 @@ class Tuner:
         self._members.steps = int(report.steps)
         data = keeper.monitor.data_skew
         data_differ = _data_differ(keeper)
-        if isinstance(keeper, GradientSteps) and keeper.exchange.sketch is not None:
+        if keeper.sketch is not None:
             data = survey.compare_data(context, self._members.sketches)
             data_differ = data.steps >= _FEWEST_SKETCHES and data.cosine > data_skew.THRESHOLD
         room = -report.minus_room
@@ -246,7 +228,7 @@ class Tuner:
         seconds, computed, messages = timing or Timing(0.0, 0.0, 0.0)
         params = sum(each.params for each in active)
         held = ladder.COPIES[keeper.context.method.compress]
-        if isinstance(keeper, GradientSteps) and keeper.exchange.sketch is not None:
+        if keeper.sketch is not None:
             held = 1 / keeper.context.ranks_per_node  # the residuals
         members.copies = max(members.copies, held)
         spare = memory.free_bytes(device) / (FP32_BYTES * max(1, params))
@@ -278,7 +260,7 @@ class Tuner:
         carried = None if link is None else FP32_BYTES * job.params / link  # bytes in a step
         members.rungs = ladder.rungs(job, max_gap, findings.trust, carried)
         present = _rung_of(keeper, members.rungs)
-        if isinstance(keeper, GradientSteps) and keeper.exchange.latest_bits == 2:
+        if keeper.is_frugal:
             present = ladder.frugal(job)
         climb = members.climb
         seen = findings.report.seen

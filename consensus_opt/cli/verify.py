@@ -7,7 +7,7 @@ import click
 from consensus_opt.cli import units
 from consensus_opt.cli.cluster import BASELINES
 from consensus_opt.errors import positive
-from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.optimizer.choices import Choices
 from consensus_opt.patching import patched
 
 
@@ -37,6 +37,6 @@ def verify(engine: str | None, only: tuple[str, ...], timeout: str) -> int:
     seconds = positive(units.duration(timeout), "--timeout", "--timeout 60s")
     selected = rows.select(only)
     # Some rows give each rank other targets on purpose, and compare streaming with its reference.
-    with patched(ConsensusOptimizer, _falls_back=False), job.connect(engine, seconds) as connected:
+    with patched(Choices, falls_back=False), job.connect(engine, seconds) as connected:
         has_passed = table.run(connected, selected)
     return 0 if has_passed else 1

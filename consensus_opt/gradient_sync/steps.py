@@ -54,8 +54,6 @@ class GradientSteps(Keeper):
     _follows_change = False  # whether the next step is the first after another method
     _may_be_replayed = False  # whether only a replay explains gradients that bypass the route
     _replays: Replays | None = None
-    trust_ratio: TrustRatio | None = None
-    """Under ``auto()``, it examines the first updates for the trust ratio of LARS."""
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
         super().__init__(inventory, method)
@@ -64,7 +62,7 @@ class GradientSteps(Keeper):
         self.exchange.timing = self.context.timer.waiting
         self._recorder = StepRecorder(self.exchange)
         if method.auto is not None and method.gradient_bits != EXACT_BITS:  # that has to be lean
-            self.exchange.sketch = GradientSketch()
+            self.sketch = self.exchange.sketch = GradientSketch()
 
     @property
     def are_identical(self) -> bool:
@@ -215,6 +213,29 @@ class GradientSteps(Keeper):
             lr = self.context.engine.lr()
             start = self.checks.before_round(Call.ENDED, self.state, lr, may_go_ahead=False)
         return start.agreed.call
+
+    # ------------------------------------------------------------------ for auto()
+
+    def ask_for_survey(self, number: int, is_urgent: bool) -> None:
+        self.exchange.checker.request = number
+        self.exchange.checker.is_urgent = is_urgent
+
+    @property
+    def granted_survey(self) -> int:
+        return self.exchange.checker.granted
+
+    def prepare_first_step(self, frugal_values: int) -> None:
+        self.exchange.frugal_values = frugal_values
+        self.exchange.holds_buckets = True  # or its messages would hide its computation
+
+    def why_method_stays(self) -> str:
+        if self.exchange.checker.is_in_join:
+            return "the script uses DDP's join(), in which its ranks cannot stop together"
+        return "a CUDA graph has captured the exchange of gradients" * self.exchange.is_captured
+
+    @property
+    def is_frugal(self) -> bool:
+        return self.exchange.latest_bits == 2
 
     # ------------------------------------------------------------------ checkpoints
 

@@ -7,7 +7,9 @@ backward pass, or ``Rounds``, which communicates when a round is due.
 from __future__ import annotations
 
 import copy
-from collections.abc import Sequence
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -22,19 +24,28 @@ from consensus_opt.log import warn
 from consensus_opt.methods import Method
 from consensus_opt.methods.description.calls import as_call
 from consensus_opt.migrations import pickles
-from consensus_opt.optimizer import state_dicts
+from consensus_opt.optimizer import means, state_dicts
 from consensus_opt.optimizer.arguments import check_kinds, warn_of_lost_state
 from consensus_opt.optimizer.change import MethodChanges, keeper_for
+from consensus_opt.optimizer.choices import Choices
+from consensus_opt.optimizer.connection import Connection
+from consensus_opt.optimizer.join import joined, stop_with_others
 from consensus_opt.optimizer.mean_model.average import MeanModel
+from consensus_opt.optimizer.mean_model.batch_norm import Buffers
 from consensus_opt.optimizer.mean_model.snapshot import Overwritten
 from consensus_opt.optimizer.split_models import refuse_split_model, taken_for_replicas
 from consensus_opt.optimizer.state_dicts import KEY
+from consensus_opt.optimizer.steps import steps
 from consensus_opt.optimizer.views import Models, Workers
+from consensus_opt.optimizer.wrapper import Wrapper
+from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.broadcast import Broadcast
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step
+from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring.telemetry import Sink, as_sinks
 from consensus_opt.rounds.parameters import Inventory
+from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.tensors import can_be_averaged
 from consensus_opt.transports.transport import Transport
 
@@ -45,7 +56,7 @@ _LEFT_APART = (
 )
 
 
-class ConsensusOptimizer(MethodChanges):
+class ConsensusOptimizer(Wrapper):
     """Wraps an optimizer so that its worker sends few bits to the other workers.
 
     Under ``quantized_gradients()`` the workers average their gradients in each backward pass, and
@@ -86,6 +97,8 @@ class ConsensusOptimizer(MethodChanges):
     """
 
     workers: Workers
+    mean_model: MeanModel
+    _is_scripts_own = True  # False if the prefix has made it, so that a DDP still gets the hook
     _is_asked_by_dcp = False  # whether torch.distributed.checkpoint has taken its step with it
 
     def __init__(
@@ -115,24 +128,25 @@ class ConsensusOptimizer(MethodChanges):
         )
         if total_steps is not None:
             self.total_steps = total_steps
-        self._timeout = None if timeout is None else seconds(timeout)
-        self._replica_size = replica_size
+        self._connection.timeout = None if timeout is None else seconds(timeout)
+        self._connection.replica_size = replica_size
         self._keeper.broadcast = Broadcast.of(broadcast)
         self._keeper.monitor.sinks = as_sinks(telemetry)
-        self._connect(transport or self._find_transport(), shards, is_default=transport is None)
+        found = transport or self._connection.find_transport()
+        self._connection.open(found, shards, is_default=transport is None)
         context = self._keeper.context
-        earlier_rounds = self._earlier_rounds() if context.transport.size > 1 else ""
+        earlier_rounds = self._connection.earlier_rounds() if context.transport.size > 1 else ""
         if earlier_rounds:
             self._keeper.are_identical = False
         holds_only_private = transport is not None and not context.inventory.shared()
-        if self._shards > 1 or (holds_only_private and self._keeper.route.watch is None):
+        if self._connection.shards > 1 or (holds_only_private and self._keeper.route.watch is None):
             context.inventory.share_all()  # this transport connects equal shards, or equal experts
         if transport is None and context.transport.size > 1:
             refuse_split_model(taken_for_replicas(self._keeper))
         warn_of_unordered_nccl(context.transport, context.shards, context.engine.parameters())
-        self._has_model = model is not None
-        self._follow_method()
-        self._heed_adalora()
+        self._changes.has_model = model is not None
+        self._changes.follow_method()
+        self._choices.heed_adalora()
         if context.ranks_per_node > 1 and not context.is_elastic:
             self._keeper.checks.start([])  # so the node can tell whether all its ranks have loaded
         carried = state_dicts.take_carried(optimizer)
@@ -161,14 +175,22 @@ class ConsensusOptimizer(MethodChanges):
     ) -> None:
         self._wrap(optimizer)
         inventory = Inventory(engine or Engine(optimizer), Models(models, self._add_models))
-        if engine is None:  # a copy, which is no member of an elastic job
-            self._keeper = keeper_for(inventory, method)
-        else:
-            self._keeper = keeper_for(inventory, method, find_rounds)
+        # Only a copy has no engine, and that is no member of an elastic job.
+        keeper = keeper_for(inventory, method, Rounds if engine is None else find_rounds)
+        vars(self).update(workers=Workers(keeper), mean_model=MeanModel(optimizer, keeper))
+        self._connection = Connection(self, self.workers, self._is_scripts_own)
+        self._changes = MethodChanges(self, self._connection)
+        self._choices = Choices(self, self.workers, self._changes)
         self._overwritten = Overwritten()
-        vars(self).update(
-            workers=Workers(self._keeper), mean_model=MeanModel(optimizer, self._keeper)
-        )
+
+    @property
+    def _keeper(self) -> Keeper:
+        return self.workers.keeper
+
+    @property
+    def _forwards_methods(self) -> bool:  # type: ignore[override]
+        workers = vars(self).get("workers")  # __getattr__ asks this, also of a half-made optimizer
+        return workers is not None and not workers.keeper.has_local_steps
 
     def _untrained(self, models: Sequence[nn.Module]) -> list[Tensor]:
         """Return the tensors of these modules that the engine does not hold."""
@@ -291,12 +313,7 @@ class ConsensusOptimizer(MethodChanges):
         loss = step.update(*arguments, **keywords)
         if loss is not None:
             self.report_loss(loss)
-        self._keeper.after_update(step)
-        if self._keeper.context.method.auto is not None:
-            self._tune()
-        self._heed_risks()
-        if self._keeper.context.timer.is_exposure_due:
-            self._keeper.expose()
+        self._end_step(step)
         return loss
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -311,20 +328,10 @@ class ConsensusOptimizer(MethodChanges):
                 'capture_error_mode="thread_local"), so that a round in the background does not '
                 "invalidate the capture"
             )
-        self._connect()
-        if self._retired:  # a load has changed the method
-            self._settle()
-        keeper = self._keeper
-        keeper.route.before_step()
-        if self._scaled and not keeper.are_identical:
-            self._find_scalers()
-        if keeper.is_apart:
-            self._make_identical()
-            keeper.are_identical = True
-            if self._scaled:  # the workers may have computed these gradients at different scales
-                self._scaled.skip()
+        self._connection.open()
+        self._changes.before_step(self._scaled)
         if self._keeper.context.join == "stop":
-            self._stop_with_others()
+            stop_with_others(self._keeper)
         self._overwritten.values.clear()
         step = self._scaled or Step(self._inner.step)
         vars(self)["_last"] = step
@@ -334,6 +341,14 @@ class ConsensusOptimizer(MethodChanges):
         step.is_compiled = is_compiled or hasattr(self._inner.step, "_torchdynamo_orig_callable")
         self._keeper.before_update(step)
         return step
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _end_step(self, step: Step) -> None:
+        """Do all that follows the inner optimizer's update."""
+        self._keeper.after_update(step)
+        self._choices.after_step()
+        if self._keeper.context.timer.is_exposure_due:
+            self._keeper.expose()
 
     def report_loss(self, loss: float | Tensor) -> None:
         """Report the training loss of this step to methods that use it, such as ``lsgd()``.
@@ -356,6 +371,179 @@ class ConsensusOptimizer(MethodChanges):
             new = [p for p in self._keeper.context.engine.start_values() if id(p) not in known]
             if self._keeper.broadcast:
                 self._keeper.add_parameters(new)
+
+    # ------------------------------------------------------------------ collective calls
+
+    @property
+    def transport(self) -> Transport:
+        """The transport to the other workers."""
+        if not self._connection.is_open:
+            raise RuntimeError(
+                "this is a copy of an optimizer, and finds the other workers in its first step; "
+                "call optimizer.connect() on all ranks to find them now"
+            )
+        return self._keeper.context.transport
+
+    def connect(
+        self, transport: Transport | None = None, shards: Transport | None = None
+    ) -> Transport:
+        """Set the transports to the other workers and to the other shards of this replica.
+
+        Without arguments, it finds the workers if they are not known: in an unpickled copy, and
+        after a restart of elastic training.
+        """
+        self._connection.open(transport, shards)
+        if self.transport.drain is not None:  # the caller's messages would mix with those in flight
+            self._keeper.drain()
+        return self.transport
+
+    def set_method(self, method: Method) -> None:
+        """Go on with another method; call it on all ranks, between two steps.
+
+        A round in flight is finished first. If the new method needs identical workers, as
+        ``quantized_gradients()`` and ``diloco()`` do, they get the mean of their weights and
+        moments, and worker 0's loss scale. The state of the old method is freed. The clock, the
+        scheduler, the log and the records go on, and a checkpoint resumes with the new method.
+        With the method that is in use, the call only compares the ranks.
+
+        Raises:
+            ValueError: On every rank and before anything has changed, if the job cannot take this
+                method. As in the constructor, some reasons raise TypeError or RuntimeError.
+            RankMismatchError: In the same way, if the ranks pass different methods.
+        """
+        self._changes.set_method(method)
+        self._choices.restart()
+        prepare_start(self._keeper)
+
+    def follow_saved_method(self, saved: dict[str, Any]) -> None:
+        """Take the method that a loaded ``"consensus"`` entry asks for, without communicating."""
+        if self._changes.follow_saved_method(saved):
+            self._choices.tuner = None
+
+    def steps(
+        self, stop: int, *stateful: Any, by_time: bool | float = False, every: int | None = None
+    ) -> Iterator[int]:
+        """Iterate over the steps of the whole training, from the current clock up to ``stop``.
+
+        Args:
+            stop: The clock at which training ends; it is also ``total_steps``.
+            *stateful: Objects whose ``state_dict()`` a joining node needs, such as schedulers.
+            by_time: If True, a period ends when the fastest worker has taken its steps, and
+                stragglers skip steps. A number also limits a period to about that many seconds.
+            every: With ``by_time``, no worker skips the steps just before and after a multiple of
+                this number, or a round. Evaluate and save at those steps.
+
+        Raises:
+            RankMismatchError: If the elastic job has another name, model or method.
+            PeerError: If that job has ended, or its store does not answer in time.
+
+        Note:
+            Where ``CONSENSUS_OPT_STORE`` is set, the node starts or joins an elastic job here, and
+            admits others between steps.
+        """
+        return steps(self, stop, stateful, by_time, every)
+
+    @contextmanager
+    def averaged(self, buffers: Buffers = "average") -> Iterator[None]:
+        """Swap in the mean model for a ``with`` block, and restore this worker's own afterwards.
+
+        A collective call. Changes to the mean model are undone, with a warning. Under
+        ``quantized_gradients()`` the weights are the mean already, so changes to them stay.
+
+        Args:
+            buffers: "average" averages the floating-point buffers, "local" keeps this worker's, and
+                ``Recompute(batches)`` averages them and then recomputes BatchNorm statistics.
+        """
+        self.connect()
+        with ExitStack() as stack:
+            self.mean_model.put_in_place(buffers, stack)
+            yield
+
+    def eval(self, buffers: Buffers = "average") -> None:
+        """Swap in the mean model until ``train()``: ``averaged()`` without a block.
+
+        A collective call; repeating it has no effect. If the inner optimizer has ``eval()`` and
+        ``train()`` (Schedule-Free), they are called too. Until ``train()``, calls that need this
+        worker's own model raise, such as ``step()``.
+        """
+        self.connect()
+        self.mean_model.eval(buffers)
+
+    def train(self) -> None:
+        """Restore this worker's own model after ``eval()``; otherwise it does nothing."""
+        self.mean_model.train()
+
+    def synchronize(self, buffers: Buffers = "average") -> None:
+        """Set all workers to the mean for good; collective. See ``averaged()`` for ``buffers``."""
+        self.connect()
+        # Under consensus-opt run this is the final average, which stands in for a saved mean model.
+        self.mean_model.synchronize(buffers, may_estimate=not self._is_scripts_own)
+
+    def mean_of(self, value: float | Tensor) -> float:
+        """Return the mean of a number over the workers, bitwise identical on all; collective."""
+        self.connect()
+        return self._keeper.workers.atomically(lambda: means.of_number(self._keeper, value))
+
+    def ensemble(self, outputs: Tensor) -> Tensor:
+        """Return the mean over the workers of their own models' ``outputs``; a collective call.
+
+        All workers evaluate the same inputs, outside of ``averaged()``. Pass probabilities rather
+        than logits, as in ``optimizer.ensemble(model(x).softmax(-1))``. Stacked workers pass one
+        row each.
+        """
+        self.connect()
+        self.mean_model.check_absent("ensemble()")
+        return self._keeper.workers.atomically(lambda: means.of_outputs(self._keeper, outputs))
+
+    def consensus_distance(self) -> float:
+        """Return ``Xi = sqrt(mean_m ||x_m - x_A||^2)`` over all parameters, exactly; collective."""
+        self.connect()
+        distances = self._keeper.workers.atomically(self.mean_model.distances)
+        return math.hypot(*distances.values())
+
+    def consensus_distances(self) -> dict[str, float]:
+        """Return Xi of each parameter by its name, exactly; a collective call.
+
+        Names are those of ``model``; without one, ``"GROUP.INDEX"`` in the parameter groups.
+
+        Note:
+            Their squares add up to the square of :meth:`consensus_distance`.
+        """
+        names = {
+            id(p): f"{g}.{i}"
+            for g, group in enumerate(self.param_groups)
+            for i, p in enumerate(group["params"])
+        }
+        for model in self.mean_model.models[:1]:
+            names |= {id(p): name for name, p in model.named_parameters()}
+        self.connect()
+        found = self._keeper.workers.atomically(self.mean_model.distances)
+        return {name: found[key] for key, name in names.items() if key in found}
+
+    @contextmanager
+    def join(self, uneven: str = "continue") -> Iterator[None]:
+        """Wrap a loop (an epoch) in which workers may have different numbers of batches.
+
+        All ranks enter it, with the same value of ``uneven``. A rank that leaves the loop waits
+        until the others have left theirs, which may call ``averaged()`` or ``synchronize()``
+        meanwhile. Inside the block no round overlaps, and each starts with a check among all ranks.
+
+        - "continue": a worker without data takes part in the others' rounds with its current model.
+        - "stop": all workers stop, before the next step that would end in a round. ``step()``
+          raises ``EndOfDataError``, which the block catches. If the last batch called
+          ``scaler.unscale_``, call ``scaler.update()`` after the block.
+        """
+        with joined(self._keeper, uneven, self._answer_others):
+            yield
+
+    def _answer_others(self) -> None:
+        """Shadow the collective calls of workers with more data, until all have finished."""
+        self.connect()
+        call = None
+        while self.transport.size > 1 and call not in (Call.ENDED, Call.ASK):
+            call = self._keeper.answer()
+            self.mean_model.answer(call)
+        self._choices.refuse_risk()
 
     # ------------------------------------------------------------------ checkpoints and copies
 
@@ -429,33 +617,37 @@ class ConsensusOptimizer(MethodChanges):
         context = self._keeper.context
         return {
             "held": (self._inner, self.method, list(self.models)),
-            "settings": (self._timeout, self._replica_size, int(self._keeper.broadcast)),
+            "settings": (
+                self._connection.timeout,
+                self._connection.replica_size,
+                int(self._keeper.broadcast),
+            ),
             "rounds": self._keeper.save(),
-            "workers": (context.total_steps, self._shards),
+            "workers": (context.total_steps, self._connection.shards),
             "agreed": {"order": context.order, "whole": context.replicated},
             "has private": context.inventory.has_private,
-            "first method": self._first_method,
+            "first method": self._changes.first_method,
         }
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         state = pickles.upgrade_optimizer(state)
         self._set_up(*state["held"])
-        self._timeout, self._replica_size, broadcast = state["settings"]
+        self._connection.timeout, self._connection.replica_size, broadcast = state["settings"]
         self._keeper.broadcast = Broadcast(broadcast)
-        total_steps, self._shards = state["workers"]
+        total_steps, self._connection.shards = state["workers"]
         self._keeper.configure(total_steps=total_steps)
         if agreed := state["agreed"]:
             self._keeper.configure(order=agreed["order"], replicated=agreed["whole"])
         if not state["has private"]:
             self._keeper.context.inventory.share_all()
         self._load_own(state["rounds"])
-        self._first_method = state["first method"]
+        self._changes.first_method = state["first method"]
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ConsensusOptimizer:
         twin = type(self).__new__(type(self))
         memo[id(self)] = twin
         twin.__setstate__(copy.deepcopy(self.__getstate__(), memo))
-        twin._attach(self.transport, self.workers.shards, is_default=False)
+        twin._connection.attach(self.transport, self.workers.shards, is_default=False)
         if self.transport.drain is not None:
-            twin.workers.drain()
+            twin._keeper.drain()
         return twin

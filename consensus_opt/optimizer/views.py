@@ -10,19 +10,15 @@ from weakref import WeakMethod
 
 from torch import nn
 
-from consensus_opt.backends.route import Route
 from consensus_opt.optimizer import state_dicts
 from consensus_opt.rounds.agreement.handshake import Agreement, Call
-from consensus_opt.rounds.common_values import CommonValues
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.engine import Engine
-from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.fixed_workers import Result
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring.monitor import Monitor
+from consensus_opt.rounds.state import State
 from consensus_opt.transports.buckets import Buckets
-
-_ALIASES = {"size": "workers", "rank": "worker"}
 
 
 class Models(list[nn.Module]):
@@ -58,47 +54,60 @@ class Models(list[nn.Module]):
 
 
 class Workers:
-    """What adapters and the prefix need of the keeper, whichever method it has at the time.
+    """What adapters and the prefix need of an optimizer, whichever method it has at the time.
 
-    The names that are declared here are the keeper's own, and are documented there. The fields of
-    its ``Context`` and ``State`` can be read too.
+    Attributes:
+        keeper: Takes the steps of the present method; a change of the method replaces it.
     """
 
-    are_identical: bool
-    needs_own_state: bool
-    monitor: Monitor
-    route: Route
-    drain: Callable[[], None]
-    expect_averaged_gradients: Callable[[], None]
-    before_update: Callable[[Step], None]
-    after_update: Callable[[Step], None]
-    common_values: Callable[[], CommonValues]
-
     def __init__(self, keeper: Keeper) -> None:
-        self._keeper = keeper
+        self.keeper = keeper
         self._skips_update = False
         self.before_handshake: Callable[[], None] = lambda: None
 
-    def follow(self, keeper: Keeper) -> None:
-        """Use the keeper of a new method."""
-        self._keeper = keeper
+    @property
+    def context(self) -> Context:
+        return self.keeper.context
+
+    @property
+    def state(self) -> State:
+        return self.keeper.state
+
+    @property
+    def monitor(self) -> Monitor:
+        return self.keeper.monitor
+
+    @property
+    def engine(self) -> Any:
+        return self.keeper.context.engine
+
+    @property
+    def shards(self) -> Any:
+        return self.keeper.context.shards
+
+    @property
+    def has_rounds(self) -> bool:
+        return self.keeper.context.has_rounds
+
+    @property
+    def is_left_out(self) -> bool:
+        return self.keeper.workers.is_left_out
 
     def __getattr__(self, name: str) -> Any:
-        keeper = self._keeper
-        if name in Workers.__annotations__:
-            return getattr(keeper, name)
-        if name == "is_left_out":
-            return keeper.workers.is_left_out
-        field = _ALIASES.get(name, name)
-        return getattr(keeper.state if field in keeper.state._fields else keeper.context, field)
+        holders = self.keeper.state, self.keeper.context, self.keeper
+        return getattr(next((each for each in holders if hasattr(each, name)), self.keeper), name)
+
+    def declare_identical(self) -> None:
+        """Take note that nothing has to be averaged before the workers can stay identical."""
+        self.keeper.are_identical = True
 
     def atomically(self, call: Callable[[], Result]) -> Result:
         """Run collective calls that an elastic job repeats as a whole if a worker dies in them."""
-        return self._keeper.workers.atomically(call)
+        return self.keeper.workers.atomically(call)
 
     def save_to(self, path: Path, write: Callable[[Path], object]) -> Path:
         """Run ``write(path)`` in that way, without replacing files of an elastic job's members."""
-        return self._keeper.workers.save_to(path, write)
+        return self.keeper.workers.save_to(path, write)
 
     def handshake(self, call: Call, extra: Mapping[str, object] | None = None) -> Agreement:
         """Raise ``RankMismatchError`` on all ranks unless all are in this call; collective.
@@ -106,15 +115,15 @@ class Workers:
         ``extra`` describes what else has to be identical.
         """
         self.before_handshake()  # the prefix puts the worker's own weights in place
-        self._keeper.drain()
-        with self._keeper.context.guard.hold():
-            return self._keeper.checks.before_call(call, extra)
+        self.keeper.drain()
+        with self.context.guard.hold():
+            return self.keeper.checks.before_call(call, extra)
 
     def skip_to(self, clock: int) -> None:
         """Move the clock on to a step that training has reached without this optimizer."""
-        self._keeper.drop_flight()
-        self._keeper.assign(clock=clock)
-        self._keeper.begin_period(clock)
+        self.keeper.drop_flight()
+        self.keeper.assign(clock=clock)
+        self.keeper.begin_period(clock)
 
     def skip_update(self) -> None:
         """Let the coming step leave out the inner optimizer's update; its round still runs."""
@@ -126,18 +135,14 @@ class Workers:
         self._skips_update = False
         return skips_update
 
-    def declare_identical(self) -> None:
-        """Take note that nothing has to be averaged before the workers can stay identical."""
-        self._keeper.are_identical = True
-
     def with_state(self, inner: dict[str, Any]) -> dict[str, Any]:
         """Return a state dict of the inner optimizer, with the method's state added."""
-        return state_dicts.with_rounds(inner, self._keeper)
+        return state_dicts.with_rounds(inner, self.keeper)
 
     def parameters(self) -> Buckets:
         """Return the parameters of the next round."""
-        return self._keeper.context.participants(self._keeper.state.moved).x
+        return self.context.participants(self.state.moved).x
 
     def context_for(self, optimizer: Any) -> Context:
         """Return a context in which these workers can compare another optimizer's state."""
-        return replace(self._keeper.context, engine=Engine(optimizer))
+        return replace(self.context, engine=Engine(optimizer))

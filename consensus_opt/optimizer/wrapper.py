@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import wraps
 from typing import Any
-from weakref import ref
 
 import torch
 from torch import Tensor
@@ -37,7 +36,6 @@ class Wrapper(torch.optim.Optimizer):
         for name in ("param_groups", "state", "defaults"):
             if hasattr(optimizer, name):  # __getattr__ finds those of the inner optimizer (C5)
                 delattr(self, name)
-        self._itself = ref(self)  # Lightning's proxy has our methods, and forwards attributes
         self._inner = optimizer
         self._is_stepping = False
         self._scaled: ScaledStep | None = None

@@ -83,7 +83,7 @@ class Resets:
 
 def _remove_hooks(optimizer: Any) -> None:
     """Remove the prefix's hooks, which alone keep an optimizer's supervisor alive."""
-    optimizer._on_risk = None
+    optimizer._choices.on_risk = None
     for kind in "step_pre", "step_post", "load_state_dict_post":
         hooks = getattr(optimizer, f"_optimizer_{kind}_hooks")
         for key, hook in list(hooks.items()):

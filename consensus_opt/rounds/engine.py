@@ -142,6 +142,9 @@ class Engine:
     def check_method(self, method: Method) -> None:
         """Raise if a running job of this engine cannot change to a method."""
 
+    def follow_method(self, method: Method) -> None:
+        """Take note of the method, at the start and after each change."""
+
     def counters(self) -> list[Counters]:
         """Return what identical workers have to agree on, such as the engine's own loss scale."""
         return []

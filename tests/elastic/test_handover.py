@@ -80,7 +80,7 @@ def summary(state: Any) -> tuple[str, int]:
 def watch_handovers(node: Node, training: Training, notes: Notes) -> None:
     """Report the state after each handover, and all that its messages between nodes have moved."""
     hand_over, start, post = ElasticWorkers._hand_over, MemberTransport._start, MemberTransport.post
-    job, seen = training.optimizer.workers._keeper.workers._job, {}
+    job, seen = training.optimizer._keeper.workers._job, {}
 
     def count_post(transport: MemberTransport, sends: Any, receives: Any) -> Any:
         if seen:
@@ -116,7 +116,7 @@ def train(node: Node, ranks: int, newcomers: int, least: int, prepare: Any) -> N
     replica_size = ranks if ranks > 1 else None
     training = Training(co.local_sgd(2), node.number, WIDTH, replica_size=replica_size)
     optimizer, notes = training.optimizer, Notes()
-    job = optimizer.workers._keeper.workers._job
+    job = optimizer._keeper.workers._job
     watch_handovers(node, training, notes)
     if prepare:
         prepare()

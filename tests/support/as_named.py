@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from consensus_opt import ConsensusOptimizer
+from consensus_opt.optimizer.choices import Choices
 from consensus_opt.patching import patched
 
 
 @contextmanager
 def as_named() -> Iterator[None]:
     """Keep streaming from falling back on identical workers; it also decorates a function."""
-    with patched(ConsensusOptimizer, _falls_back=False):
+    with patched(Choices, falls_back=False):
         yield

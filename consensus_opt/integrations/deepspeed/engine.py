@@ -217,6 +217,9 @@ class DeepSpeedEngine(ReducingEngine):
     def route(self, transport: Transport) -> DeepSpeedRoute:
         return DeepSpeedRoute(self.optimizer.engine, transport, self.optimizer.shards)
 
+    def follow_method(self, method: Method) -> None:
+        self.optimizer.wants_norm = method.uses_gradients
+
     def check_method(self, method: Method) -> None:
         engine = self.optimizer.engine
         has_norm = getattr(engine._config.zero_config, "compute_grad_norm", True)  # 0.19.6 lacks it

@@ -65,10 +65,6 @@ class EngineOptimizer(ConsensusOptimizer):
         self.register_step_pre_hook(self._before_step)
         masters.written.note_rebuilt()
 
-    def _follow_method(self) -> None:
-        super()._follow_method()
-        self._inner.wants_norm = self.method.uses_gradients
-
     def _before_step(self, *_: Any) -> None:
         if self.total_steps is None:
             _check_without_total_steps(self.method)

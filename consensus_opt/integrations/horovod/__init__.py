@@ -129,7 +129,8 @@ class DistributedOptimizer(ConsensusOptimizer):
         super().__init__(
             optimizer, method, transport=transport, timeout=timeout, engine=engine, **options
         )
-        vars(self).update(process_set=process_set, _replica_size=replica_size)
+        vars(self)["process_set"] = process_set
+        self._connection.replica_size = replica_size
         for name, value in {
             "backward_passes_per_step": backward_passes_per_step,
             "op": op,
@@ -150,8 +151,8 @@ class DistributedOptimizer(ConsensusOptimizer):
         old.monitor.granted = 0
         old.monitor.reading = None
         new = keeper_for(old.context.inventory, self.method)
-        self._install(new, is_named=old.context.saves_method)
-        self._settle()
+        self._changes.install(new, is_named=old.context.saves_method)
+        self._changes.settle()
 
     def set_backward_passes_per_step(self, passes: int) -> None:
         """Set the attribute, and tell an inner optimizer of Horovod."""

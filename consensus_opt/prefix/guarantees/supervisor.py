@@ -144,7 +144,7 @@ class Supervisor:
         hook = optimizer.register_step_pre_hook(self._before_step)
         optimizer._optimizer_step_pre_hooks.move_to_end(hook.id, last=False)  # before any reader
         optimizer.register_step_post_hook(self._after_step)
-        optimizer._on_risk = self._fall_back_at_risk
+        optimizer._choices.on_risk = self._fall_back_at_risk
         optimizer._after_all = self._after_all
         self._workers.before_handshake = self._script.hide
         optimizer.register_load_state_dict_pre_hook(lambda *_: self._script.show(lambda _: True))

@@ -1,0 +1,202 @@
+"""The changes of method that a job makes by itself, after the step in which they become due.
+
+``auto()`` chooses the fastest method. Local steps fall back on identical workers where they would
+lose accuracy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from weakref import proxy
+
+import torch
+
+from consensus_opt.autotune.tuner import Tuner
+from consensus_opt.gradient_sync.identical import average_differing
+from consensus_opt.methods import Method, recipes
+from consensus_opt.optimizer.change import MethodChanges
+from consensus_opt.optimizer.side_by_side import Member
+from consensus_opt.optimizer.views import Workers
+from consensus_opt.optimizer.wrapper import Wrapper
+from consensus_opt.rounds.agreement.handshake import Call
+from consensus_opt.rounds.keeper import Keeper
+from consensus_opt.rounds.monitoring.risks import WORDING, Risk, may_fall_back
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers
+
+
+class Choices:
+    """Follows the steps of one optimizer.
+
+    Attributes:
+        falls_back: ``verify``, tests and benchmarks turn it off, to study streaming where it loses.
+        on_risk: Under ``consensus-opt run``, it takes the reason and lets the whole job fall back.
+        tuner: The part of ``auto()``, from the first step on.
+    """
+
+    falls_back = True
+    on_risk: Callable[[str], None] | None = None
+    tuner: Tuner | None = None
+    _member: Member | None = None
+
+    def __init__(self, optimizer: Wrapper, workers: Workers, changes: MethodChanges) -> None:
+        self._optimizer: Wrapper = proxy(optimizer)
+        self._workers = workers
+        self._changes = changes
+
+    def restart(self) -> None:
+        """Forget what was seen under the last method."""
+        self.tuner = None
+        self._member = None
+
+    def after_step(self) -> None:
+        """Take note of a step, and defer the change that is due until its hooks have run."""
+        if self._workers.context.method.auto is not None:
+            self._tune()
+        self._heed_risks()
+
+    def refuse_risk(self) -> None:
+        """Raise if the job should fall back, on a rank that has no further step for that."""
+        if self._member is not None and (risk := self._workers.monitor.risk):
+            raise self._refusal(risk, "")
+
+    def _tune(self) -> None:
+        """Under ``auto()``, follow a step, and choose the method after it if that is due."""
+        if self._workers.context.transport.size > 1:
+            self.tuner = self.tuner or Tuner(self._workers.keeper)
+            if self.tuner.note_step(self._workers.keeper):
+                self._optimizer._defer(self._choose_method)
+            else:
+                self.tuner.prepare_step(self._workers.keeper)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _choose_method(self) -> None:
+        assert self.tuner is not None
+        has_skipped = not self._optimizer.step_applied
+        choice = self.tuner.choose(self._workers.keeper, self._can_stream, has_skipped)
+        if choice is not None:
+            self._follow_choice(choice)
+        self.tuner.prepare_step(self._workers.keeper)
+
+    def _follow_choice(self, choice: Method) -> None:
+        present = self._workers.context.method
+        self._changes.first_method = self._changes.first_method or present
+        if self._changes.first_method.auto is None:
+            choice = _as_set_later(choice)
+        if replace(choice, auto=None) == replace(present, auto=None):
+            self._workers.keeper.configure(method=choice, saves_method=True)
+            return
+        if choice.keeps_workers_identical and self._workers.keeper.monitor.data_skew.is_certain:
+            _shrink_second_moments(self._workers.keeper)
+        self._changes.set_method(choice)
+
+    def _can_stream(self) -> bool:
+        try:
+            self._changes.checked_keeper(recipes.controlled_streaming())
+        except (TypeError, ValueError, RuntimeError):
+            return False
+        return True
+
+    def heed_adalora(self) -> None:
+        """Begin with identical workers if the model has AdaLoRA's singular values."""
+        context = self._workers.context
+        names = [*context.inventory.shared()]
+        names += [
+            name for model in context.inventory.models for name, _ in model.named_parameters()
+        ]
+        may_differ = context.has_rounds or context.method.auto is not None
+        if not (may_differ and any(".lora_E." in name for name in names)):
+            return
+        try:
+            new = self._changes.checked_keeper(recipes.quantized_gradients())
+        except (TypeError, ValueError, RuntimeError) as error:
+            raise self._refusal(Risk.ADALORA, str(error).partition(";")[0]) from None
+        self._changes.first_method = new.context.method
+        self._changes.install(new, is_named=False)
+        new.monitor.log.start_note = f"It takes no local steps, because {WORDING[Risk.ADALORA][0]}."
+
+    def _heed_risks(self) -> None:
+        """Follow a local step, and fall back after it if that is due."""
+        context = self._workers.context
+        if self.falls_back and context.has_rounds:
+            self._member = self._member or Member(context)
+            risk = self._member.note_step(self._workers.keeper.monitor.risk)
+            if risk is Risk.FROZEN or (risk and may_fall_back(context.method)):
+                self._optimizer._defer(partial(self._fall_back, risk, self._member))
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _fall_back(self, risk: Risk, member: Member) -> None:
+        """Go on with identical workers, or raise on all ranks; collective.
+
+        It waits for a later step while ranks are in ``hvd.join()``, or after an overflow on any
+        rank, whose loss scale is yet to fall.
+        """
+        method = recipes.quantized_gradients()
+        # This leaves no message in flight, and ends the wait of the ranks in optimizer.join().
+        agreed = self._workers.atomically(partial(self._workers.handshake, Call.ASK))
+        if agreed.ended and self._workers.context.join is None:
+            return
+        try:
+            self._changes.check_between_steps()
+            self._changes.checked_keeper(method)
+        except (TypeError, ValueError, RuntimeError) as error:
+            raise self._refusal(risk, str(error).partition(";")[0]) from None
+        if self._has_any_rank_skipped():
+            return
+        if risk is Risk.DATA:
+            _shrink_second_moments(self._workers.keeper)
+        if risk is Risk.FROZEN:  # the mean model lacks those that an engine with masters holds
+            context = self._workers.context
+            frozen = context.diagnostics.frozen.tensors(context.inventory)
+            with context.guard.hold():
+                average_differing(context, list(frozen.values()))
+        reason, _ = WORDING[risk]
+        if self.on_risk is not None:
+            self.on_risk(reason)
+            return
+        if member.is_first_to_announce():
+            self._workers.keeper.monitor.log.reason_for_change = reason
+        self._changes.set_method(method)
+
+    def _has_any_rank_skipped(self) -> bool:
+        context = self._workers.context
+        has_skipped = not self._optimizer.step_applied
+        with context.guard.hold():
+            for level in *context.transport.levels(), context.shards:
+                has_skipped = bool(gather_numbers(level, [has_skipped]).any())
+        return has_skipped
+
+    def _refusal(self, risk: Risk, obstacle: str) -> ValueError:
+        context = self._workers.context
+        if context.is_elastic:
+            obstacle = "this job is elastic"
+        elif context.join is not None:
+            obstacle = "optimizer.join() lets its ranks take different numbers of steps"
+        reason, remedy = WORDING[risk]
+        others = ". Methods such as local_sgd and diloco run on as they are named, at the same risk"
+        return ValueError(
+            f"{reason}, so {context.method.name} would lose accuracy. It stops after step "
+            f"{self._workers.state.clock}, because it cannot change to identical workers: "
+            f"{obstacle}. Remove that obstacle, or {remedy}{others if risk < Risk.FROZEN else ''}"
+        )
+
+
+def _as_set_later(choice: Method) -> Method:
+    """Mark a choice of an ``auto()`` that came from ``set_method()``, so that a resume keeps it."""
+    assert choice.auto is not None
+    assert choice.auto.decision is not None
+    decision = replace(choice.auto.decision, is_initial=False)
+    return replace(choice, auto=replace(choice.auto, decision=decision))
+
+
+def _shrink_second_moments(keeper: Keeper) -> None:
+    """Give Adam the scale of the mean gradient, if it has seen only the workers' biased ones.
+
+    Those are far longer, and would shorten the updates for hundreds of steps.
+    """
+    for state in keeper.context.engine.state.values():
+        if isinstance(state, dict) and {"step", "exp_avg_sq"} <= state.keys():
+            share = keeper.monitor.data_skew.mean_share(int(state["step"]))
+            for name in {"exp_avg_sq", "max_exp_avg_sq"} & state.keys():
+                state[name].mul_(share)

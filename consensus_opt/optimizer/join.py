@@ -1,0 +1,59 @@
+"""The block of ``optimizer.join()``, in which workers may have different numbers of batches."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+
+from consensus_opt.errors import EndOfDataError
+from consensus_opt.rounds.agreement.handshake import Call
+from consensus_opt.rounds.keeper import Keeper
+from consensus_opt.rounds.plan import is_due
+from consensus_opt.rounds.streaming.parts import is_awaited
+
+_JOIN_MODES = ("continue", "stop")
+_OPEN = threading.local()
+"""Its attribute ``block`` tells whether this thread is inside of ``join()``."""
+
+
+@contextmanager
+def joined(keeper: Keeper, uneven: str, answer_others: Callable[[], None]) -> Iterator[None]:
+    """Run the script's loop, and then answer the workers that have more data."""
+    if uneven not in _JOIN_MODES:
+        raise ValueError(
+            f"uneven is {uneven!r}; it must be one of {_JOIN_MODES}; write "
+            "optimizer.join('continue') to go on without the workers that have run out of data"
+        )
+    if getattr(_OPEN, "block", False):
+        raise RuntimeError(
+            "join() was entered inside 'with optimizer.join():'; write one block around the "
+            "whole loop. With several optimizers a rank without data would not know whose "
+            "round is next: give all ranks equally many batches, "
+            "DistributedSampler(dataset, drop_last=True)"
+        )
+    keeper.check_join()
+    keeper.workers.check(Call.ENDED)
+    _OPEN.block = True
+    keeper.configure(join=uneven)
+    try:
+        with suppress(EndOfDataError):
+            yield
+            answer_others()
+    finally:
+        _OPEN.block = False
+        keeper.configure(join=None)
+
+
+def stop_with_others(keeper: Keeper) -> None:
+    """Before a step with a round, raise ``EndOfDataError`` if a worker has no more data."""
+    if not (is_due(keeper.context, keeper.state) or is_awaited(keeper.context, keeper.state)):
+        return
+    with keeper.context.guard.hold():
+        agreed = keeper.checks.before_call(Call.ASK)
+    ended = list(agreed.ended)
+    if ended:
+        raise EndOfDataError(
+            f"ranks {ended} have run out of data before step {keeper.state.clock + 1}, and "
+            "join('stop') ends the loop on all ranks"
+        )
