@@ -155,7 +155,8 @@ class Climb:
         if step + 1 >= self.due:
             return True
         if math.isfinite(self.usual):
-            return window.is_slower_than(self.usual)
+            cost = self._probe_seconds if self.phase is Phase.WATCH else 0.0
+            return window.is_slower_than(self.usual, cost)
         timing = window.timing()
         if timing is None:
             return False

@@ -60,18 +60,22 @@ class Window:
         messages = min((lap.waited for lap in self._exposed), default=seconds - computed)
         return Timing(seconds, computed, max(messages, _mean(lap.waited for lap in laps)))
 
-    def is_slower_than(self, seconds: float) -> bool:
+    def is_slower_than(self, seconds: float, cost_of_looking: float = 0.0) -> bool:
         """Tell whether the latest steps have clearly taken longer than that.
 
-        An exposed step counts as if all its messages had overlapped with its computation.
+        A few slow steps, as after a lost packet, count only once they have lost as many seconds as
+        a look at the link would. An exposed step counts as if all its messages had overlapped with
+        its computation.
         """
         times = [max(lap.computed, lap.waited) for lap in self._exposed]
         times += [lap.seconds for lap in self._others]
         has_stalled = bool(self._others) and self._others[-1].waited > _STALL * seconds
-        return has_stalled or any(
+        is_slow = has_stalled or any(
             len(times) >= steps and median_low(times[-steps:]) > factor * seconds
             for steps, factor in _ALARMS.items()
         )
+        lost = sum(max(0.0, each - seconds) for each in times)
+        return is_slow and lost >= cost_of_looking
 
 
 def _mean(seconds: Iterable[float]) -> float:

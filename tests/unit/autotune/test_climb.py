@@ -234,3 +234,11 @@ def test_a_window_ignores_an_evaluation_and_finds_waits_that_look_like_computati
     window.add(Lap(step, 1, 60.0 if step == 7 else 3.5) for step in range(3, 15))
     assert window.timing() == Timing(seconds=3.5, computed=1.0, messages=3.0)
     assert not window.is_slower_than(3.5)
+
+
+def test_slow_steps_call_for_a_look_only_once_they_have_lost_what_it_costs() -> None:
+    window = Window()
+    window.add(Lap(step, 1, 1.0) for step in range(8))
+    window.add(Lap(step, 1, 2.0) for step in range(8, 12))
+    assert window.is_slower_than(1.0, cost_of_looking=4.0)
+    assert not window.is_slower_than(1.0, cost_of_looking=5.0)
