@@ -97,7 +97,9 @@ class MethodChanges:
         self._workers.keeper.reset_inner_optimizer()
         if method.needs_identical_workers and not self._workers.keeper.are_identical:
             self._make_identical()
+        old = self._workers.keeper
         self.install(new, is_named=True)
+        new.inherit(old)
         if agreed.clock == 0:
             self.first_method = method  # a state that names none loads as under the constructor
         new.begin_period(agreed.clock, agreed.lr)

@@ -188,6 +188,9 @@ class Keeper(ABC):
         self.monitor = old.monitor
         self.monitor.change_method(self.context, self.state)
 
+    def inherit(self, old: Keeper) -> None:
+        """Keep what all workers share of the old method's state, after a change on all ranks."""
+
     def open(self) -> None:
         """Open the connections that the method needs beside its transports; collective."""
         self.route.settle()

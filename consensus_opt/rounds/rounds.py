@@ -24,7 +24,7 @@ from torch import Tensor
 from torch.profiler import record_function
 
 from consensus_opt.backends.route import Route
-from consensus_opt.compression.parameters import check_transport
+from consensus_opt.compression.parameters import check_transport, model_compressor
 from consensus_opt.methods import Method
 from consensus_opt.methods.steering_state import SteeringState
 from consensus_opt.rounds import statistics
@@ -530,6 +530,15 @@ class Rounds(Keeper):
         if isinstance(old, Rounds):
             self._node_loads = NodeLoads(old._node_loads.counter)
             self.checks.to_broadcast = old.checks.to_broadcast
+
+    def inherit(self, old: Keeper) -> None:
+        kind = model_compressor(self.context.method.compress)
+        earlier = old.state.model_compressor
+        if kind and earlier and self.context.method.topology is old.context.method.topology is None:
+            compressor = kind()
+            compressor.take_reference(earlier)
+            self.assign(compressors=[compressor], writes=old.state.writes)
+            self._note_values()
 
     def connect(
         self, transport: Transport, shards: Transport | None = None, restarted: bool = False

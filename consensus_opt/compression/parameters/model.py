@@ -62,6 +62,10 @@ class ModelCompressor(ABC):
     def buffers(self) -> list[Tensor]:
         """The state that checkpoints hold."""
 
+    def take_reference(self, earlier: ModelCompressor) -> None:
+        """Begin with the reference of an earlier method, if it fits; that spares a broadcast."""
+        return
+
     def copy(self, device: str | None = None) -> ModelCompressor:
         """Return a compressor whose state later rounds do not change."""
         return type(self)([each.to(device=device, copy=True) for each in self.buffers])

@@ -93,6 +93,10 @@ class OneBit(ModelCompressor):
         self._saved = []
         self._earlier = []
 
+    def take_reference(self, earlier: ModelCompressor) -> None:
+        if isinstance(earlier, OneBit):
+            self._state = earlier._state
+
     def reset(self) -> None:
         self._state = []
 
