@@ -7,19 +7,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from consensus_opt.optimizer import ConsensusOptimizer
-from consensus_opt.prefix.guarantees import supervisor as supervision
 from consensus_opt.prefix.guarantees.supervisor import Supervisor
-from consensus_opt.prefix.last_step import Followed, Training
+from consensus_opt.prefix.last_step import Followed
 from consensus_opt.prefix.notices import say_on_rank_0
 
-
-class _Job(supervision.Job, Protocol):
-    training: Training
+if TYPE_CHECKING:
+    from consensus_opt.prefix.job import PrefixedJob
 
 
 class AutoFollower:
@@ -34,7 +32,7 @@ class AutoFollower:
 
     def __init__(
         self,
-        job: _Job,
+        job: PrefixedJob,
         optimizer: ConsensusOptimizer,
         followed: Followed,
         make_supervisor: Callable[[], Supervisor],
@@ -75,9 +73,8 @@ class AutoFollower:
             log = optimizer.workers.monitor.log
             if self._has_stepped:
                 log.start_note = ""  # the start line has been printed
-                supervisor = self._make_supervisor()
+            supervisor = self._make_supervisor()
+            if self._has_stepped:
                 say_on_rank_0(f"The workers now take local steps. {log.start_note}".strip())
-            else:
-                supervisor = self._make_supervisor()
             self._job.training.supervise(self._followed, supervisor)
         return self._followed.supervisor

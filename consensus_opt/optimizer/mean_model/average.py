@@ -47,6 +47,8 @@ class MeanModel:
 
     Attributes:
         models: Modules that are averaged in addition to the trained parameters.
+        has_modes: Whether the inner optimizer evaluates other weights than it trains, as a
+            schedule-free one does.
         in_place: The ``buffers`` policy while the mean model is swapped in, else None.
         around: Returns a context manager for each use of the mean model, given whether the swap is
             permanent. An engine with master weights updates them there.
@@ -62,18 +64,12 @@ class MeanModel:
         self._inner = inner
         self._keeper = keeper
         self.models = keeper.context.inventory.models
-        # A schedule-free optimizer evaluates other parameters than it trains.
-        self._has_modes = all(callable(getattr(inner, mode, None)) for mode in ("train", "eval"))
+        self.has_modes = all(callable(getattr(inner, mode, None)) for mode in ("train", "eval"))
         self.in_place: Buffers | None = None
         self._evaluation = ExitStack()
         self.around: Callable[[bool], AbstractContextManager[Any]] = nullcontext
         self.other_buffers: Literal["mean", "rank 0", "local"] = "mean"
         self.set_aside: Mapping[int, Tensor] = {}
-
-    @property
-    def has_modes(self) -> bool:
-        """Whether the inner optimizer itself writes other weights for an evaluation."""
-        return self._has_modes
 
     def follow(self, keeper: Keeper) -> None:
         """Use the keeper of a new method."""
@@ -107,12 +103,12 @@ class MeanModel:
         """
         layers = (module for model in self.models for module in model.modules())
         has_statistics = (getattr(layer, "track_running_stats", False) for layer in layers)
-        return self._has_modes and self._keeper.are_identical and not any(has_statistics)
+        return self.has_modes and self._keeper.are_identical and not any(has_statistics)
 
     def train(self) -> None:
         self._keeper.monitor.saves.stop()  # this script knows of the mean model
         self._evaluation.close()
-        if self.in_place is None and self._has_modes:
+        if self.in_place is None and self.has_modes:
             self._inner.train()
 
     def put_in_place(self, buffers: Buffers, stack: ExitStack, warns: bool = True) -> None:
@@ -148,7 +144,7 @@ class MeanModel:
                 self._average(buffers, self._may_estimate, snapshot)
                 self.in_place = buffers
                 trains = any(group.get("train_mode", True) for group in self._inner.param_groups)
-                if trains and self._has_modes:
+                if trains and self.has_modes:
                     self._inner.eval()  # this uses its state, which is averaged by now
                     undo.callback(self._inner.train)
                 self.recompute(buffers)
@@ -256,7 +252,7 @@ class MeanModel:
         """Return the tensors that the mean model averages like parameters, and rounds do not."""
         context = self._keeper.context
         found = self._frozen()
-        if self._has_modes:  # what it evaluates is made from parameters and state
+        if self.has_modes:  # what it evaluates is made from parameters and state
             state = chain(*averaged_state(context.engine.state, self._trained()))
             found |= {f"state {i}": tensor for i, tensor in enumerate(state)}
         others = context.inventory.untrained().items()

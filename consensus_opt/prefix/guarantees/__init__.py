@@ -7,12 +7,13 @@ engines: ``ScriptHooks`` sees what the script does, and a ``Supervisor`` surroun
 guarantee                                    files
 ===========================================  ====================================================
 All ranks read one model.                    ``calls.py``, ``passes.py`` and ``touches.py`` see a
-                                             use; ``common_model.py``, ``reads.py``,
+                                             use; ``common_model.py``, ``habits.py``,
                                              ``writes.py`` and ``statistics.py`` serve it
 All ranks get the same gradient norm.        ``norms.py``
 All ranks skip a bad step together.          ``bad_steps.py``
 Buffers get rank 0's values.                 ``buffers.py``
-What needs averaged gradients gets them.     ``obstacles.py``, ``averages.py``, ``collectives.py``
+What needs averaged gradients gets them.     ``obstacles.py``, ``averages.py`` and
+                                             ``collectives.py`` find it; ``fall_back.py`` acts
 Ranks do not wait for each other for ever.   ``watchdog.py``
 ===========================================  ====================================================
 

@@ -6,18 +6,16 @@ updates inside the training pass, or inside the optimizer, follows the worker.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt.compression.checksums import checksum
-from consensus_opt.compression.parameters.mixing import transfers
 from consensus_opt.rounds.agreement.handshake import common
-from consensus_opt.transports.pipeline import Pipeline
 from consensus_opt.transports.tensors import has_mean, layout, local, norms
+from consensus_opt.transports.transport import Transport
 
 
 class MovingAverages:
@@ -49,17 +47,12 @@ class MovingAverages:
                 total = total + checksum(now) * has_moved
         return total
 
-    @torch.no_grad()
-    def make_identical(self, workers: Any) -> None:
-        """Average those that have moved on all ranks; collective."""
+    def moved(self, levels: Sequence[Transport]) -> list[Tensor]:
+        """Return those that have moved on all ranks, in one order; collective."""
         moving = [module for module, (_, has_moved) in self._norms.items() if has_moved]
         own = {
             f"{number}.{name}: {layout(each)}": each
             for number, module in enumerate(moving)
             for name, each in self._of(module).items()
         }
-        transport = workers.transport
-        with workers.guard.hold():
-            buckets = workers.cut([own[text] for text in common(transport.levels(), own)])
-            Pipeline(transfers(transport, buckets, None), transport.window).wait()
-        buckets.store()
+        return [own[text] for text in common(levels, own)]

@@ -7,7 +7,7 @@ that has written a buffer waits for the next checksums, so a write on all ranks 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from typing import Any
 
 import torch
@@ -23,6 +23,13 @@ from consensus_opt.transports.tensors import can_be_averaged, layout, local
 from consensus_opt.transports.transport import Transport
 
 _SECTION = 4096
+
+
+def on_all_ranks(ranks: Transport, inventory: Inventory, ids: Container[int]) -> list[Tensor]:
+    """Return those of these buffers that all ranks have alike, in one order; collective."""
+    found = ((name, each) for name, each in inventory.buffers().items() if id(each) in ids)
+    own = {f"{name}: {layout(each)}": each for name, each in found if can_be_averaged(each)}
+    return [own[text] for text in common([ranks], own)]
 
 
 class BroadcastBuffers:
@@ -88,14 +95,8 @@ class BroadcastBuffers:
 
         From then on the checksum leaves out those that are rank-local, or have no common shape.
         """
-        names = {id(buffer): name for name, buffer in self._inventory.buffers().items()}
         slots = dict(self._slots())
-        own = {
-            f"{names[id(buffer)]}: {layout(buffer)}": buffer
-            for buffer in slots.values()
-            if id(buffer) in names and can_be_averaged(buffer)
-        }
-        shared = [own[text] for text in common([ranks], own)]
+        shared = on_all_ranks(ranks, self._inventory, set(map(id, slots.values())))
         known = set(map(id, shared))
         self._is_shared |= {key: False for key, each in slots.items() if id(each) not in known}
         unequal = differing(shared, [ranks])

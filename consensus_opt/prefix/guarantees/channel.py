@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
@@ -28,6 +28,19 @@ Message: TypeAlias = Callable[[], Tensor]
 _Started: TypeAlias = tuple[Pending, Tensor]
 
 
+class Report(NamedTuple):
+    """What a rank tells all others; when they are read, each field has a value for each rank."""
+
+    is_present: Any = 1
+    has_bad_gradient: Any = 0
+    obstacle: Any = 0
+    trains_unaveraged: Any = 0
+    written: Any = 0
+    averages: Any = 0
+    has_written_buffer: Any = 0
+    buffers: Any = 0
+
+
 def connect_watched(workers: Any, connect: Connect) -> BackendTransport:
     """Call ``connect`` so that the workers' own transports notice a rank that fails meanwhile."""
     levels = [each for each in (workers.shards, *workers.transport.levels()) if each.size > 1]
@@ -41,13 +54,11 @@ class Channel:
     """A transport of its own, so that its messages need not keep an order with those of rounds.
 
     Attributes:
-        place: This rank, and the number of ranks.
         close: Gives up the messages in flight; that also happens at exit.
     """
 
     def __init__(self, connect: Connect) -> None:
         self._transport = connect()
-        self.place = self._transport.rank, self._transport.size
         self._thread: ThreadPoolExecutor | None = None
         self._latest: Future[_Started] | None = None
         self.close = weakref.finalize(self, self._transport.drop_messages)

@@ -6,8 +6,7 @@ next training pass, bitwise, and with the script's writes.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
@@ -21,28 +20,15 @@ from consensus_opt.optimizer.mean_model.modes import Modes
 from consensus_opt.optimizer.views import Workers
 from consensus_opt.patching import WeakHook
 from consensus_opt.prefix.guarantees import obstacles
-from consensus_opt.prefix.guarantees.reads import Reads
+from consensus_opt.prefix.guarantees.habits import Habits
 from consensus_opt.prefix.guarantees.statistics import Statistics
 from consensus_opt.prefix.guarantees.weights import Weights, storage_of
-from consensus_opt.prefix.guarantees.writes import (
-    COPIES_IN,
-    Call,
-    UnseenWrites,
-    Weight,
-    fingerprint,
-)
+from consensus_opt.prefix.guarantees.writes import Call, UnseenWrites, Weight, fingerprint
 from consensus_opt.prefix.notices import say
 from consensus_opt.rounds.common_values import CommonValues
 from consensus_opt.rounds.mean_on_request import Mean, MeanOnRequest, Offer
+from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.transports.tensors import without_autocast
-
-_COPIES_OUT = {
-    *("clone", "copy_", "to", "cpu", "numpy", "float", "half", "bfloat16"),
-    *("__deepcopy__", "__reduce_ex__"),
-}
-"""With these a script takes a snapshot, weight by weight."""
-_HABIT, _PAUSE = 3, 16
-"""So many writes to a weight, with at most so many steps between two, are a habit."""
 
 
 class CommonModel:
@@ -66,27 +52,19 @@ class CommonModel:
         self.watched: list[Tensor] = []
         self.obstacle = ""
         self.written: Any = 0
-        self._reads = Reads()
-        self._method = optimizer.method
+        self._habits = Habits(optimizer.method)
         self._optimizer = ref(optimizer)
         self._models = list(optimizer.models)
         self._modules = {id(each): each for model in self._models for each in model.modules()}
         self._merges_in_eval = bool(Modes(self._models).written)
         self._tensors: list[Tensor] = []
         self._positions: dict[int, int] = {}
-        self._searched: list[Tensor] | None = None  # in the order of the method's own checksums
         self._unseen = UnseenWrites()
-        self._source: CommonValues | None = None
-        self._values: list[Tensor] | None = None  # converted ahead, or the true mean
-        self._values_age = 0
-        self._is_exact = False  # whether those are the true mean
-        self._step = 0
+        self._source: CommonValues | None = None  # converted ahead if that needs all shards
         self._renewals = 0
-        self._series: dict[tuple[int, str], tuple[int, int]] = {}  # last step, and length
-        self._new_write_at = -math.inf
-        self._drops_unsent = False  # the script has replaced weights that it had read, as ReLoRA
         # What follows holds until the next step. The keys of the first are means, or None.
         self._common: dict[int, list[Tensor] | None] = {}
+        self._true_mean: list[Tensor] | None = None
         self._used: dict[int, Weight] = {}
         self._lasting: dict[int, tuple[Call, ...]] | None = None
         self._statistics: tuple[Mean | None, list[Weight]] | None = None
@@ -118,16 +96,15 @@ class CommonModel:
         self.is_current = False
         self._hooks.close()
 
-    def retire_if_within(self, parameters: Iterable[Tensor]) -> None:
-        """Retire if another optimizer trains all of its parameters."""
-        held = set(map(id, parameters))
+    def retire_if_within(self, held: set[int]) -> None:
+        """Retire if another optimizer, which holds these ids, trains all of its parameters."""
         if self._source is None or held.issuperset(map(id, self._source.x.tensors)):
             self.retire()
 
     @property
     def lacks_mean(self) -> bool:
         """Whether the true mean would be another model than the present one."""
-        return self._source is not None and not self._is_exact
+        return self._source is not None and self._true_mean is None
 
     @property
     def has_values(self) -> bool:
@@ -149,7 +126,7 @@ class CommonModel:
         """Take note of a training pass. Later writes, as SAM's, are the optimizer's business."""
         if self._lasting is None:
             self._lasting = {key: each.writes for key, each in self._used.items()}
-            self._unseen.are_found([])
+            self._unseen.skip()
 
     def before_step(self) -> None:
         """Give the step the worker's own weights, and take stock of the writes since the last."""
@@ -159,20 +136,14 @@ class CommonModel:
         for key, weight in self._used.items():
             writes = weight.writes if weight.is_replaced else (self._lasting or {}).get(key, ())
             self.written = sum(map(fingerprint, writes), self.written)
-            for kind in {(key, each.name) for each in writes}:
-                last, length = self._series.get(kind, (0, 0))
-                length = length + 1 if self._step - last <= _PAUSE else 1
-                self._series[kind] = self._step, length
-                replaces = kind[1] in COPIES_IN and weight.is_replaced and weight.is_read
-                self._drops_unsent |= replaces
-                if length < _HABIT or replaces:
-                    self._new_write_at = self._step
-                if length >= _HABIT and replaces:
-                    self.obstacle = obstacles.REPLACES
+            self._habits.note_writes(weight, {each.name for each in writes})
+        if self._habits.keeps_replacing:
+            self.obstacle = obstacles.REPLACES
         self._end_turn()
 
     def _end_turn(self) -> None:
         self._common = {}
+        self._true_mean = None
         self._used = {}
         self._lasting = None
         self._statistics = None
@@ -182,36 +153,27 @@ class CommonModel:
 
     def after_step(self, workers: Workers, step: int, is_due: bool) -> None:
         """Follow the new values; a collective conversion of them happens only if it ``is_due``."""
-        self._method = workers.method
-        self._step = step
+        self._habits.step, self._habits.method = step, workers.method
         if not self.is_current:
             self._attach()
-        is_stale = is_due or self._is_exact  # the true mean serves for one step only
-        self._source = source = workers.common_values()
-        self._is_exact = False
-        self._follow(self.weights.tensors(source.x), workers.writes)
-        self._values_age += 1
+        source = workers.common_values()
+        if (tensors := self.weights.tensors(source.x)) is not self._tensors:
+            self._tensors = tensors
+            self._positions = {id(each): position for position, each in enumerate(tensors)}
+            self.watched = tensors if self.weights.has_whole_tensors else []
+        self._unseen.note(tensors, workers.writes)
         with self.mean.changing():
             self.mean.withdraw()
             if not self.weights.needs_all_shards:
-                self._values = None
-                self._values_age = 0
-            elif is_stale or self._values is None:
-                self._values = None  # so that only one of them takes memory at a time
-                self._values = self._converted(source.rows())
-                self._values_age = 0
+                self._source = source
+            elif self._source is not None and self.has_values and not is_due:
+                self._source = CommonValues(source.x, self._source.rows, self._source.age + 1)
+            else:
+                self._source = source  # this frees the last conversion before the next is made
+                values = self._converted(source.rows())
+                rows = values and [each.flatten() for each in values]
+                self._source = source._replace(rows=lambda: rows)
             self._offer()
-
-    def _follow(self, tensors: list[Tensor], search: Any) -> None:
-        if tensors is not self._tensors:
-            self._tensors = tensors
-            self._positions = {id(each): position for position, each in enumerate(tensors)}
-            self._searched = None
-            self.watched = tensors if self.weights.has_whole_tensors else []
-        if self._searched is None and search.source is not None:
-            searched = list(search.source.named.values())
-            self._searched = searched if set(map(id, searched)) == self._positions.keys() else []
-        self._unseen.note(self._searched or tensors, search.sums if self._searched else None)
 
     def renew(self, workers: Workers, step: int) -> None:
         """Follow weights that all ranks have got outside of a step; collective."""
@@ -219,27 +181,21 @@ class CommonModel:
         self._end_turn()
         self._renewals += 1
         self.after_step(workers, step, is_due=True)
-        self._unseen.note(self._searched or self._tensors, None)
+        self._unseen.note(self._tensors, Writes())  # streaming's checksums are of the last step
 
     def _offer(self) -> None:
         """Offer the weights themselves, if a rank cannot derive them from the masters alone."""
         assert self._source is not None
-        tensors, base = self._source.x.tensors, self._source.rows
-        if self.weights.needs_all_shards:
-            tensors = self._tensors
-            base = partial(_own_rows, self._values or [], {})
+        tensors = self._tensors if self.weights.needs_all_shards else self._source.x.tensors
         rows = partial(_own_rows, tensors, self._set_aside)
-        self.mean.offer(Offer(self._step + self._renewals, rows, base, self.statistics.own))
+        turn = self._habits.step + self._renewals
+        self.mean.offer(Offer(turn, rows, self._source.rows, self.statistics.own))
 
     def use_mean(self, rows: list[Tensor]) -> None:
         """Let the true mean serve until the next step; collective over a worker's ranks."""
         self.hide()
-        if self._source is not None:
-            values = self._converted(rows)
-            self._values = values and [each.cpu() for each in values]
-            self._is_exact = True
-            self._common = {}
-            self.mean.withdraw()
+        self._true_mean = [each.cpu() for each in self._converted(rows) or ()]
+        self.mean.withdraw()
 
     def note_equal(self) -> None:
         """Take note that all workers hold their mean, so that nothing has to be put in place."""
@@ -250,13 +206,13 @@ class CommonModel:
         """Keep the weights that are in place, and show no others before the next step."""
         self._end_turn()
         self._source = None
-        self._values = None
 
     # ------------------------------------------------------------------ the swap
 
     def show(self) -> None:
         """Put all of the common model in place."""
-        mean = self._fetch(is_whole_read=True)
+        self._look_for_unseen_writes()
+        mean = self._fetch(None)
         if not (self._is_shown and self._statistics and self._statistics[0] is mean):
             with self._swapping_all():
                 self._show(self._tensors, mean, self._has_merged_adapters)
@@ -265,13 +221,16 @@ class CommonModel:
     def use(self, call: Call, tensors: list[Tensor]) -> None:
         """Prepare for a call that reads these tensors, and may write the first of them."""
         read = [each for each in tensors if id(each) in self._positions]
+        if not read:
+            return
+        self._look_for_unseen_writes()
         written = None
-        if read and call.is_repeatable_write and read[0] is tensors[0] and self._has_source():
+        if self._source is not None and call.is_repeatable_write and read[0] is tensors[0]:
             written = self._weight(read[0])
             if written.shown is not None or not written.needs_common(call):
                 read = [each for each in read if each is not written.tensor]
         if read:
-            mean = self._fetch(is_whole_read=self._drops_unsent or call.name in _COPIES_OUT)
+            mean = self._fetch(call)
             with self._swapping():
                 self._show(read, mean, lambda: self._merges_in_eval or self._has_merged_adapters())
         if written is not None:
@@ -321,22 +280,17 @@ class CommonModel:
     def _has_merged_adapters(self) -> bool:
         return any(vars(each).get("merged_adapters") for each in self._modules.values())
 
-    def _has_source(self) -> bool:
-        """Tell whether there is a common model; a write that nobody has seen is not in it."""
-        if self._unseen.are_found(self._searched or self._tensors):
+    def _look_for_unseen_writes(self) -> None:
+        """Give up the common model after a write that it lacks."""
+        if self._unseen.are_found():
             self.obstacle = obstacles.UNSEEN_WRITES
             self.forget()
-        return self._source is not None
 
     @torch.inference_mode(False)
     @torch.no_grad()
-    def _fetch(self, is_whole_read: bool) -> Mean | None:
+    def _fetch(self, call: Call | None) -> Mean | None:
         """Return the workers' mean, unless this read has to do without a message."""
-        if not self._has_source():
-            return None
-        assert self._source is not None
-        lacks_write = self._step - self._new_write_at <= self._source.age + self._values_age
-        if not (self._reads.wants_mean(self._step, is_whole_read, self._method) or lacks_write):
+        if self._source is None or not self._habits.wants_mean(call, self._source.age):
             return None
         try:
             return self.mean.fetch()
@@ -347,11 +301,9 @@ class CommonModel:
     def _common_values(self, mean: Mean | None) -> list[Tensor] | None:
         """Return the values of this mean, or else those that the workers have in common anyway."""
         if self._source is not None and id(mean) not in self._common:
-            if self._values is not None or self.weights.needs_all_shards:
-                self._common[id(mean)] = self._values if mean is None else mean.rows
-            else:
-                rows = self._source.rows() if mean is None else mean.rows
-                self._common[id(mean)] = self._converted(rows)
+            rows = self._true_mean or (self._source.rows() if mean is None else mean.rows)
+            is_converted = self._true_mean or self.weights.needs_all_shards
+            self._common[id(mean)] = rows if is_converted else self._converted(rows)
         return self._common.get(id(mean))
 
     def _converted(self, rows: list[Tensor] | None) -> list[Tensor] | None:

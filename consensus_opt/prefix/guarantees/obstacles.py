@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils._pytree import tree_leaves
 
-from consensus_opt.gradient_sync.identical import average_differing, make_identical
-from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.prefix.guarantees.collectives import ScriptCollectives
 from consensus_opt.rounds.agreement.alignment import differing
 from consensus_opt.rounds.agreement.handshake import Call
-from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports.tensors import local, norms
 
 COMMUNICATES = "the optimizer's update communicates with other workers"
@@ -62,7 +57,7 @@ class UpdateWatch:
         self.has_communicated = False
         self._collectives = collectives
         self._worker = set(worker)
-        self._before = 0
+        self._calls = 0
         self._depth = 0
         self._has_transferred = False
         self._steps_with_transfer = 0
@@ -89,16 +84,20 @@ class UpdateWatch:
         own = _storages([tensor for each in parameters() for tensor in (each, each.grad)])
         self._has_transferred = not own.isdisjoint(_storages(tree_leaves(arguments)))
 
-    def _count(self) -> int:
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _count(self, were_of_update: bool) -> None:
+        """Take note of the calls since the last count."""
         groups = self._collectives.counts().values()
-        return sum(each.begun for each in groups if not self._worker.issuperset(each.ranks))
+        calls = sum(each.begun for each in groups if not self._worker.issuperset(each.ranks))
+        self.has_communicated |= were_of_update and calls != self._calls
+        self._calls = calls
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _begin(self, _: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         self._depth += 1
         if self._depth > 1:  # a subclass calls the step of its base class, which has the same hooks
             return None
-        self._before = self._count()
+        self._count(were_of_update=False)
         optimizer, *rest = args
         keywords = {name: self._outside(each) for name, each in kwargs.items()}
         return (optimizer, *map(self._outside, rest)), keywords
@@ -110,24 +109,16 @@ class UpdateWatch:
 
     @torch.compiler.disable(recursive=False)  # type: ignore[no-untyped-call,untyped-decorator]
     def _call_closure(self, closure: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        self._compare()
+        self._count(were_of_update=True)
         try:
             return closure(*args, **kwargs)
         finally:
-            self._restart()
-
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _restart(self) -> None:
-        self._before = self._count()
+            self._count(were_of_update=False)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _end(self, *_: Any) -> None:
         self._depth = max(0, self._depth - 1)
-        self._compare()
-
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _compare(self) -> None:
-        self.has_communicated |= self._count() != self._before
+        self._count(were_of_update=True)
 
 
 def _storages(values: Iterable[Any]) -> set[int]:
@@ -145,14 +136,14 @@ class UnaveragedParameters:
     """
 
     def __init__(self, candidates: Iterable[Tensor] = ()) -> None:
-        self.candidates = list(candidates)
+        self._candidates = list(candidates)
         self.trained: list[Tensor] = []
         self._norms: Tensor | None = None
         self._changes: Tensor | None = None
 
     def compare(self, needs_gradient: bool = True) -> None:
         """Compare them with their values in the last backward pass, without waiting for a GPU."""
-        trained = [p for p in self.candidates if p.requires_grad]
+        trained = [p for p in self._candidates if p.requires_grad]
         trained = [p for p in trained if p.grad is not None or not needs_gradient]
         if not trained:
             return
@@ -168,40 +159,3 @@ class UnaveragedParameters:
     def are_trained(self) -> Tensor | bool:
         """Whether the script trains them."""
         return self._changes is not None and self._changes >= _CHANGES
-
-
-class MasterCopies:
-    """Finds the optimizers that step copies of some parameters, during one step of the script."""
-
-    def __init__(self, parameters: Sequence[Tensor]) -> None:
-        self._shapes = {each.shape for each in parameters}
-        self._values = sum(each.numel() for each in parameters)
-        self._optimizers: dict[Optimizer, None] = {}
-        self._hook = register_optimizer_step_post_hook(self._note)
-
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _note(self, optimizer: Optimizer, *_: Any) -> None:
-        if not isinstance(optimizer, ConsensusOptimizer):
-            self._optimizers[optimizer] = None
-
-    @torch.no_grad()
-    def make_identical(self, optimizer: ConsensusOptimizer, averaged: Any) -> None:
-        """Give all workers the mean of the copies, of their state and of the model; collective.
-
-        Args:
-            optimizer: Has fallen back on identical workers one step ago. Other optimizers may have
-                applied a local gradient after that.
-            averaged: Contains the parameters whose workers are identical already.
-        """
-        self._hook.remove()
-        for other in {optimizer.inner: None} | self._optimizers:
-            outside = [each for each in Engine(other).parameters() if each not in averaged]
-            is_flat = sum(each.numel() for each in outside) == self._values
-            copies = [each for each in outside if is_flat or each.shape in self._shapes]
-            if not copies:
-                continue
-            context = optimizer.workers.context_for(other)
-            with context.guard.hold():
-                average_differing(context, copies)
-            make_identical(context, copies, scalers=[], counters=[])
-        ConsensusOptimizer.synchronize(optimizer)  # Horovod's subclass uses that name for gradients

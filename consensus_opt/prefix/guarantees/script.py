@@ -10,7 +10,7 @@ import threading
 import warnings
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 import torch
@@ -29,23 +29,16 @@ from consensus_opt.prefix.guarantees.passes import Passes, unwrapped
 from consensus_opt.prefix.guarantees.touches import Watch
 from consensus_opt.prefix.guarantees.writes import Call
 
-
-class Listener(Protocol):
-    """What the hooks need of a ``Supervisor``."""
-
-    @property
-    def is_active(self) -> bool: ...
-    def before_backward(self) -> None: ...
-    def after_backward(self) -> None: ...
-    def note_collective(self, arguments: list[Any], ranks: Collection[int]) -> None: ...
+if TYPE_CHECKING:
+    from consensus_opt.prefix.guarantees.supervisor import Supervisor
 
 
 class ScriptHooks:
     """The one observer of a process. Its dictionaries are sets that keep their order.
 
     Attributes:
-        listeners: Those of the living optimizers with local steps.
-        common_models: Those of the living models.
+        listeners: The supervisors of the living optimizers with local steps.
+        common_models: The common models of the living models.
         trained: Its keys are the parameters that such optimizers have held.
         trained_modules: The modules that the script has called in order to train them.
         other_modules: Those that it has called otherwise, or has made as copies.
@@ -54,7 +47,7 @@ class ScriptHooks:
     """
 
     def __init__(self) -> None:
-        self.listeners: WeakKeyDictionary[Any, None] = WeakKeyDictionary()
+        self.listeners: WeakKeyDictionary[Supervisor, None] = WeakKeyDictionary()
         self.common_models: WeakKeyDictionary[CommonModel, None] = WeakKeyDictionary()
         self.trained: Any = WeakIdKeyDictionary()
         self.trained_modules: Any = WeakIdKeyDictionary()
@@ -95,9 +88,9 @@ class ScriptHooks:
         """Take note of a call in which the script sends these tensors between these ranks."""
         with DisableTorchFunctionSubclass():
             for each in self._active():
-                each.note_collective(arguments, ranks)
+                each.fall_back.note_transfer(arguments, ranks)
 
-    def _active(self) -> list[Listener]:
+    def _active(self) -> list[Supervisor]:
         return [each for each in list(self.listeners) if each.is_active]
 
     # ------------------------------------------------------------------ which weights are in place
@@ -245,7 +238,7 @@ class ScriptHooks:
         self._restore_for_backward()
         self._watch.stop()
         for each in self._active():
-            each.before_backward()
+            each.bad_steps.before_backward()
         self._is_in_backward = True
         self._calls.change_depth(1)
 

@@ -14,10 +14,10 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from consensus_opt.prefix.guarantees.buffers import on_all_ranks
 from consensus_opt.prefix.guarantees.channel import Channel, Connect, Message
-from consensus_opt.rounds.agreement.handshake import common
 from consensus_opt.rounds.parameters import Inventory, is_statistic
-from consensus_opt.transports.tensors import bits_of, has_mean, layout
+from consensus_opt.transports.tensors import bits_of, has_mean
 from consensus_opt.transports.transport import Transport
 
 
@@ -27,11 +27,6 @@ class _Slot(NamedTuple):
     module: Any
     name: str
     size: int
-
-    @property
-    def is_mean(self) -> bool:
-        """Whether the workers' mean is valid, which that of unit vectors or of scales is not."""
-        return self.name.endswith(("running_mean", "running_var"))
 
     def buffer(self) -> Tensor | None:
         """Return the buffer, unless it has changed its size or cannot be written."""
@@ -43,36 +38,36 @@ class _Slot(NamedTuple):
         return found if is_usable else None
 
 
-def find_slots(inventory: Inventory, ranks: Transport) -> list[_Slot]:
-    """Return the statistics that all ranks have, in one order; collective."""
-    names = {id(buffer): name for name, buffer in inventory.buffers().items()}
-    modules: list[nn.Module] = [each for model in inventory.models for each in model.modules()]
-    own = {
-        f"{names[id(buffer)]}: {layout(buffer)}": _Slot(module, name, buffer.numel())
-        for module in modules
-        for name, buffer in module.named_buffers(recurse=False)
-        if id(buffer) in names and is_statistic(module, name) and has_mean(buffer)
-    }
-    return [own[text] for text in common([ranks], own) if own[text].size]
-
-
 class Statistics:
-    """The running statistics of one optimizer's models; making it is collective."""
+    """The running statistics that all ranks have in one optimizer's models; collective to make.
 
-    def __init__(self, slots: list[_Slot], connect: Connect) -> None:
-        self._slots = slots
+    Attributes:
+        own: This rank's values after its latest training pass, if it has any.
+    """
+
+    def __init__(self, inventory: Inventory, ranks: Transport, connect: Connect) -> None:
+        found = {
+            id(buffer): _Slot(module, name, buffer.numel())
+            for module in nn.ModuleList(inventory.models).modules()
+            for name, buffer in module.named_buffers(recurse=False)
+            if is_statistic(module, name) and has_mean(buffer) and buffer.numel()
+        }
+        self._slots = slots = [found[id(each)] for each in on_all_ranks(ranks, inventory, found)]
         self._sizes = [each.size for each in slots]
         self._channel = Channel(connect) if slots else None
         self._message: Message | None = None
         self._common: Tensor | None = None
-        self._noted: Tensor | None = None
-        self._sent_at = 0
-        self._common_at = 0
+        self.own: Tensor | None = None
         if slots:
             own = self._read()
             neutral = [own.new_full([each.size], each.name.endswith("var")) for each in slots]
             self._healthy = torch.where(own.isfinite(), own, torch.cat(neutral))
-            self._noted = own  # under DDP, the first training pass has come already
+            self.own = own  # under DDP, the first training pass has come already
+            # Unit vectors and scales have no valid mean, so they get rank 0's values.
+            has_means = [each.name.endswith(("running_mean", "running_var")) for each in slots]
+            is_mean = np.repeat(has_means, self._sizes)
+            self._is_mean = torch.from_numpy(is_mean)
+            self._share = torch.from_numpy(np.where(is_mean, 1 / ranks.size, ranks.rank == 0))
 
     def _read(self) -> Tensor:
         """Return all values in one vector, in fp32 or wider; a missing buffer counts as zeros."""
@@ -81,15 +76,10 @@ class Statistics:
         values = torch.cat(list(map(partial(_as_vector, device), buffers, self._sizes))).detach()
         return values.to(torch.promote_types(values.dtype, torch.float32))
 
-    @property
-    def own(self) -> Tensor | None:
-        """This rank's values after its latest training pass, if it has any."""
-        return self._noted
-
     def note(self) -> None:
         """Take the present values as those of the training, and not of the script's writing."""
         if self._channel is not None:
-            self._noted = self._read()
+            self.own = self._read()
 
     def repair(self) -> None:
         """Replace each value that is not finite by the one that it had in the last call."""
@@ -106,23 +96,18 @@ class Statistics:
             torch._foreach_copy_([b for b, _ in pairs], [part.view(b.shape) for b, part in pairs])
         self.note()
 
-    def send(self, step: int) -> None:
+    def send(self, waits: bool) -> None:
         """Receive the last mean, and start the next one; collective."""
         self.receive()
         self.repair()
-        if self._channel is None:
-            return
-        self._sent_at = step
-        self._message = self._channel.start_sum(self._healthy, self._own_share)
+        if self._channel is not None:
+            self._message = self._channel.start_sum(self._healthy, self._own_share)
+        if waits:
+            self.receive()
 
     def _own_share(self, own: Tensor) -> Tensor:
-        assert self._channel is not None
-        rank, size = self._channel.place
-        weights = np.repeat(
-            [1 / size if s.is_mean else rank == 0 for s in self._slots], self._sizes
-        )
         difference = own if self._common is None else own - self._common.to(own)
-        return (difference * torch.from_numpy(weights).to(own)).nan_to_num_(0.0, 0.0, 0.0)
+        return (difference * self._share.to(own)).nan_to_num_(0.0, 0.0, 0.0)
 
     def receive(self) -> None:
         """Wait for the mean in flight, if there is one."""
@@ -130,7 +115,6 @@ class Statistics:
             change = self._message()
             self._message = None
             self._common = change if self._common is None else self._common + change
-            self._common_at = self._sent_at
 
     def close(self) -> None:
         """Give up the mean in flight, and keep the last one."""
@@ -145,10 +129,6 @@ class Statistics:
             self._channel = Channel(connect)
         self._common = None
 
-    def age(self, step: int) -> int:
-        """Return the steps since the common values were those of the workers."""
-        return step - self._common_at
-
     def common_values(self, of_ranks: Sequence[Tensor] = ()) -> list[tuple[Tensor, Tensor]]:
         """Return each buffer that the script has not written, with its common values.
 
@@ -157,10 +137,10 @@ class Statistics:
         common = self._mean_of(of_ranks) if of_ranks else self._common
         if common is not None and not common.isfinite().all():
             common = self._common
-        if common is None or self._noted is None:
+        if common is None or self.own is None:
             return []
         own = self._read()
-        is_same = (bits_of(own) == bits_of(self._noted.to(own))).cpu().split_with_sizes(self._sizes)
+        is_same = (bits_of(own) == bits_of(self.own.to(own))).cpu().split_with_sizes(self._sizes)
         found = zip(self._slots, common.split_with_sizes(self._sizes), is_same, strict=True)
         return [
             (buffer, values.view(buffer.shape))
@@ -171,8 +151,7 @@ class Statistics:
     def _mean_of(self, of_ranks: Sequence[Tensor]) -> Tensor:
         """Leave out what a bad batch has spoiled; equal values stay exact."""
         values = torch.stack(list(of_ranks)).double().nan_to_num_(torch.nan, torch.nan, torch.nan)
-        is_mean = torch.from_numpy(np.repeat([s.is_mean for s in self._slots], self._sizes))
-        return torch.where(is_mean, values.nanmean(0), values[0]).to(of_ranks[0])
+        return torch.where(self._is_mean, values.nanmean(0), values[0]).to(of_ranks[0])
 
 
 def _as_vector(device: torch.device, buffer: Tensor | None, size: int) -> Tensor:

@@ -8,38 +8,44 @@ buffers, and falling back on identical workers.
 from __future__ import annotations
 
 import weakref
-from collections import deque
-from collections.abc import Callable, Collection
+from collections import Counter, deque
+from collections.abc import Callable
 from functools import partial
 from itertools import count
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import Tensor
 
 from consensus_opt.compression.parameters.mixing import transfers
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.connection import Connection
-from consensus_opt.patching import WeakHook, patched
+from consensus_opt.patching import WeakHook
 from consensus_opt.prefix.guarantees import obstacles
-from consensus_opt.prefix.guarantees.averages import MovingAverages
 from consensus_opt.prefix.guarantees.bad_steps import BadSteps
 from consensus_opt.prefix.guarantees.buffers import BroadcastBuffers
-from consensus_opt.prefix.guarantees.channel import Channel, Connect, Message, connect_watched
+from consensus_opt.prefix.guarantees.channel import (
+    Channel,
+    Connect,
+    Message,
+    Report,
+    connect_watched,
+)
 from consensus_opt.prefix.guarantees.common_model import CommonModel
+from consensus_opt.prefix.guarantees.fall_back import FallBack
 from consensus_opt.prefix.guarantees.norms import NORMS
-from consensus_opt.prefix.guarantees.script import ScriptHooks
 from consensus_opt.prefix.guarantees.setup import start_common_model
-from consensus_opt.prefix.guarantees.statistics import Statistics, find_slots
+from consensus_opt.prefix.guarantees.statistics import Statistics
 from consensus_opt.prefix.guarantees.step_hooks import LateHooks
 from consensus_opt.prefix.guarantees.watchdog import Watchdog
 from consensus_opt.prefix.guarantees.weights import Weights
 from consensus_opt.prefix.notices import say_on_rank_0
-from consensus_opt.prefix.options import Options
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.pipeline import Pipeline
 from consensus_opt.transports.tensors import without_autocast
+
+if TYPE_CHECKING:
+    from consensus_opt.prefix.job import PrefixedJob
 
 _LEAST_TRAVEL, _MOST_TRAVEL = 2, 16
 """A report is read a period of the method after it was sent, but within these steps."""
@@ -49,34 +55,10 @@ _STATISTICS_INTERVAL = 8
 """The steps between two means of the running statistics."""
 _AVERAGES_INTERVAL = 16
 """The steps between two checksums of the moving averages."""
-_UNSEEN_PASSES = 3
-"""One or two may come before a gradient has shown which uses of the weights train."""
 _STALE_SHARE = 1 / 16
 """Early in training, what is refreshed only at times may be this share of the steps old."""
 _NUMBERS = count()
 """They identify the optimizers of a job."""
-
-
-class Job(Protocol):
-    """What a supervisor needs of ``PrefixedJob``."""
-
-    options: Options
-    script: ScriptHooks
-
-    def fall_back(self, reason: str) -> None: ...
-
-
-class Report(NamedTuple):
-    """What a rank tells all others; when they are read, each field has a value for each rank."""
-
-    is_present: Any = 1
-    has_bad_gradient: Any = 0
-    obstacle: Any = 0
-    trains_unaveraged: Any = 0
-    written: Any = 0
-    averages: Any = 0
-    has_written_buffer: Any = 0
-    buffers: Any = 0
 
 
 class Supervisor:
@@ -85,59 +67,44 @@ class Supervisor:
     Attributes:
         number: Identifies it among those of the job.
         may_skip: Tells whether the script can skip the next step, and still reach its last one.
+        channel: It reaches all ranks beside the rounds.
     """
 
     def __init__(
-        self,
-        job: Job,
-        optimizer: ConsensusOptimizer,
-        connect: Connect,
-        weights: Weights,
+        self, job: PrefixedJob, optimizer: ConsensusOptimizer, connect: Connect, weights: Weights
     ) -> None:
         self.number = next(_NUMBERS)
         self.optimizer = optimizer
         self.may_skip: Callable[[], bool] = lambda: True
-        self._job = job
+        self.steps_taken = 0
         self._script = job.script
         self._workers = workers = optimizer.workers
         self._connect = connect = partial(connect_watched, workers, connect)
-        self._channel = Channel(connect)
+        self.channel = Channel(connect)
         self._reports: deque[tuple[int, Message]] = deque()  # each with the step of its start
         period = getattr(optimizer.method.timing, "period", 1)
         self._travel = min(max(period, _LEAST_TRAVEL), _MOST_TRAVEL)
-        self._steps = 0
         self._first_step = 1  # of the present method
-        self._reported_at = 0
-        self._refreshed_at = 0
+        self._sent_at = Counter[str]()  # the latest step of each kind of message
         self._is_stepping = False
         self._is_superseded = False
         self._is_paused = False
         self._ends_skip = False
-        self._passes = 0  # the script's training passes, until the last step
-        self._steps_without_pass = 0
-        self._averages = MovingAverages(job.script.trained)
-        self._averages_at = 0
+        self._held: object = None
         self._late_hooks = LateHooks()
         self.bad_steps = BadSteps(workers)
         self._buffers = BroadcastBuffers(workers.inventory)
-        self._update = obstacles.UpdateWatch(
-            workers.engine.base_optimizer, job.script.collectives, _ranks_of_worker(workers)
-        )
-        self._unaveraged = obstacles.UnaveragedParameters()
-        self._master_copies: obstacles.MasterCopies | None = None
-        self._held: object = None
-        self._known_trained = 0
-        ranks = self._channel.transport
-        statistics = Statistics(find_slots(workers.inventory, ranks), connect)
+        ranks = self.channel.transport
+        statistics = Statistics(workers.inventory, ranks, connect)
         self.common_model = CommonModel(optimizer, weights, statistics)
-        self._obstacle = start_common_model(optimizer, self.common_model, ranks)
+        self.fall_back = FallBack(job, optimizer, self.common_model)
+        self.fall_back.reason = start_common_model(optimizer, self.common_model, ranks)
         weakref.finalize(self, WeakHook(self.common_model.outlive_optimizer)).atexit = False
         workers.monitor.checks_unaveraged = False
         self._script.listeners[self] = None
         NORMS.supervisors[self] = None
         self._script.common_models[self.common_model] = None
-        store = self._channel.transport.store
-        self._watchdog = Watchdog(job.script.collectives, store, *self._channel.place)
+        self._watchdog = Watchdog(job.script.collectives, ranks.store, ranks.rank, ranks.size)
         self._add_hooks(optimizer)
 
     def _add_hooks(self, optimizer: Any) -> None:
@@ -156,29 +123,16 @@ class Supervisor:
         return self._workers.has_rounds and not (self._is_superseded or Connection.is_in_use)
 
     @property
-    def channel(self) -> Channel:
-        """It reaches all ranks beside the rounds."""
-        return self._channel
-
-    @property
     def _is_first_step(self) -> bool:
-        return self._steps == self._first_step
+        return self.steps_taken == self._first_step
 
-    # ------------------------------------------------------------------ a backward pass
-
-    def before_backward(self) -> None:
-        self.bad_steps.before_backward()
+    # ------------------------------------------------------------------ a step
 
     @without_autocast()
     def after_backward(self) -> None:
         self.bad_steps.after_backward()
         self._script.has_shown_nan |= self.bad_steps.is_due
-        self._unaveraged.compare()
-
-    def note_collective(self, arguments: list[Any], ranks: Collection[int]) -> None:
-        self._update.note_transfer(arguments, ranks, self._workers.engine.parameters)
-
-    # ------------------------------------------------------------------ a step
+        self.fall_back.unaveraged.compare()
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     @without_autocast()
@@ -187,17 +141,14 @@ class Supervisor:
         if not self._is_stepping:
             return
         self._script.hide()
-        if self._master_copies is not None:
-            with patched(optimizer, _is_stepping=False):  # no other hook has run yet
-                self._master_copies.make_identical(optimizer, self._script.trained)
-            self._master_copies = None
+        self.fall_back.repair_master_copies()
         if not self._workers.has_rounds:
             return
         self._claim_parameters()
         if not self._workers.engine.weights():  # DeepSpeed has yet to copy what a hook writes
             for each in optimizer, optimizer.inner:
                 self._late_hooks.postpone(each)
-        self._update.begin_step()
+        self.fall_back.before_local_step()
         self.common_model.before_step()
         has_closure = any(map(callable, (*args[1:], *kwargs.values())))
         self._ends_skip = self.bad_steps.is_due
@@ -224,12 +175,10 @@ class Supervisor:
     def _after_step(self, *_: Any) -> None:
         if not self._is_stepping:
             return
-        self._steps += 1
+        self.steps_taken += 1
         NORMS.after_step()
         self._script.note_step()
-        passes = self._script.passes.count
-        self._steps_without_pass = (self._steps_without_pass + 1) * (passes == self._passes)
-        self._passes = passes
+        self.fall_back.after_step()
         if not self._workers.has_rounds:
             self.common_model.note_equal()
             return
@@ -240,9 +189,8 @@ class Supervisor:
         elif not self.bad_steps.is_alert:
             self._report(waits=False)
         self._follow_buffer_rule()
-        self._obstacle = self._obstacle or self._workers.route.obstacle()
-        if self._obstacle or not self._job.options.has_local_steps:
-            self.optimizer._defer(self._fall_back)
+        if self.fall_back.is_due():
+            self.optimizer._defer(self.fall_back.run)
         else:
             self._refresh_common_model()
 
@@ -252,54 +200,41 @@ class Supervisor:
         self._late_hooks.run()
 
     def _claim_parameters(self) -> None:
-        """Tell the others which parameters this optimizer trains, and find those that none does."""
+        """Take over from the optimizers and common models whose parameters this one holds."""
         script = self._script
         held = self._workers.inventory.shared()
-        if held is not self._held or self._is_superseded:
-            self._held = held
-            self._is_superseded = False
-            weights = (each for each in self._workers.engine.weights() if each.requires_grad)
-            script.trained.update(dict.fromkeys([*held.values(), *weights]))
-            for other in list(script.listeners):
-                if other is not self:
-                    other.yield_parameters(set(map(id, held.values())))
-            for common_model in list(script.common_models):
-                if common_model is not self.common_model:
-                    common_model.retire_if_within(held.values())
-        if self._known_trained != len(script.trained):
-            self._known_trained = len(script.trained)
-            candidates = [p for p in self._averaged_parameters() if p not in script.trained]
-            self._unaveraged = obstacles.UnaveragedParameters(candidates)
-
-    def _averaged_parameters(self) -> list[Tensor]:
-        """Return the other parameters that the plain library would keep equal on all ranks."""
-        workers = self._workers
-        if workers.route.averages_whole_model:
-            return list(workers.inventory.untrained().values())
-        if any(True for model in self.optimizer.models for _ in model.parameters()):
-            return []
-        # The optimizer holds no parameter of any module, so it may hold their master copies.
-        return [p for module in self._script.trained_modules for p in module.parameters()]
-
-    def yield_parameters(self, held: set[int]) -> None:
-        """Stop checking gradients, if a later optimizer holds all parameters of this one."""
-        self._is_superseded |= held.issuperset(map(id, self._workers.parameters().tensors))
+        if held is self._held and not self._is_superseded:
+            return
+        self._held = held
+        weights = (each for each in self._workers.engine.weights() if each.requires_grad)
+        script.trained.update(dict.fromkeys([*held.values(), *weights]))
+        ids = set(map(id, held.values()))
+        for other in set(script.listeners) - {self}:
+            other._is_superseded |= ids.issuperset(map(id, other._workers.parameters().tensors))
+        self._is_superseded = False
+        for common_model in list(script.common_models):
+            if common_model is not self.common_model:
+                common_model.retire_if_within(ids)
 
     # ------------------------------------------------------------------ reports
 
-    def _interval(self, shortest: float, longest: float) -> float:
-        return max(shortest, min(self._steps * _STALE_SHARE, longest))
+    def _takes_turn(self, kind: str, shortest: int, longest: int, is_urgent: bool = False) -> bool:
+        """Tell whether a message of this kind is due, and if so count it as sent."""
+        interval = max(shortest, min(self.steps_taken * _STALE_SHARE, longest))
+        if is_due := is_urgent or self.steps_taken >= self._sent_at[kind] + interval:
+            self._sent_at[kind] = self.steps_taken
+        return is_due
 
     def _report(self, waits: bool) -> None:
         """Send a report if it is due, and read the old ones; if it ``waits``, send and read all."""
         if self._is_paused:
             return
-        interval = self._interval(self._travel // 2, _REPORT_INTERVAL)
-        own = self._send() if waits or self._steps >= self._reported_at + interval else None
+        is_due = self._takes_turn("report", self._travel // 2, _REPORT_INTERVAL, is_urgent=waits)
+        own = self._send() if is_due else None
         is_bad = False
         while self._reports and not self._is_paused:
             sent_at, message = self._reports[0]
-            if not (waits or is_bad or self._steps >= sent_at + self._travel):
+            if not (waits or is_bad or self.steps_taken >= sent_at + self._travel):
                 break
             self._reports.popleft()
             is_bad |= self._read(message)
@@ -314,54 +249,19 @@ class Supervisor:
     def _send(self) -> Message | None:
         """Start this rank's report, and return its message if it tells of a written buffer."""
         follows_ddp = bool(self._workers.route.broadcasts_buffers())
-        report = Report(
+        found = self.fall_back.report(self._takes_turn("averages", 1, _AVERAGES_INTERVAL))
+        report = found._replace(
             has_bad_gradient=self.bad_steps.take_report(),
-            obstacle=obstacles.REPORTED.index(self._own_obstacle()),
-            trains_unaveraged=self._unaveraged.are_trained,
-            written=self.common_model.written,
-            averages=self._checksum_of_averages(),
             has_written_buffer=follows_ddp and self._buffers.take_new_write(),
             buffers=self._buffers.checksum() if follows_ddp else 0,
         )
         message = self._start_gather(report)
-        self._reports.append((self._steps, message))
-        self._reported_at = self._steps
+        self._reports.append((self.steps_taken, message))
         return message if report.has_written_buffer else None
 
     def _start_gather(self, report: Report) -> Message:
         """The gradient norms travel behind each report."""
-        return self._channel.start_gather([*report, *NORMS.take_report()])
-
-    def _own_obstacle(self) -> str:
-        if self._update.has_communicated:
-            return obstacles.COMMUNICATES
-        if max(self._steps_without_pass, self._script.passes.compiled) >= _UNSEEN_PASSES:
-            return obstacles.HIDES_PASS
-        return self.common_model.obstacle
-
-    def _checksum_of_averages(self) -> Any:
-        if self._steps < self._averages_at + self._interval(1, _AVERAGES_INTERVAL):
-            return 0
-        self._averages_at = self._steps
-        script = self._script
-        others = [each for each in script.other_modules if each not in script.trained_modules]
-        return self._averages.checksum([*self.optimizer.models, *others])
-
-    def _find_obstacle(self, reports: Report) -> str:
-        """Under gossip the script knows that the ranks differ."""
-        found = {obstacles.REPORTED[each] for each in reports.obstacle}
-        if obstacles.COMMUNICATES in found:
-            return obstacles.COMMUNICATES
-        if any(reports.trains_unaveraged):
-            return obstacles.UNAVERAGED
-        if self.optimizer.method.topology is not None:
-            return ""
-        size = len(_ranks_of_worker(self._workers))  # each of them may hold another shard
-        if reports.written[size:] != reports.written[:-size]:
-            return obstacles.WRITES_DIFFER
-        if all(reports.averages) and reports.averages[size:] != reports.averages[:-size]:
-            return obstacles.AVERAGES_DIFFER
-        return max(found)
+        return self.channel.start_gather([*report, *NORMS.take_report()])
 
     def _read(self, message: Message) -> bool:
         """Draw the conclusions from all ranks' reports; tell whether one had a bad gradient."""
@@ -371,7 +271,7 @@ class Supervisor:
             return False
         NORMS.read(message()[:, len(reports) :])
         self._buffers.may_differ = len(set(reports.buffers)) > 1
-        self._obstacle = self._obstacle or self._find_obstacle(reports)
+        self.fall_back.reason = self.fall_back.reason or self.fall_back.find_reason(reports)
         if any(reports.has_bad_gradient):
             say_on_rank_0(
                 f"By step {self._workers.clock}, rank {reports.has_bad_gradient.index(1)} had a "
@@ -393,22 +293,17 @@ class Supervisor:
         rule = self._workers.route.broadcasts_buffers()
         self.optimizer.mean_model.other_buffers = "local" if rule is False else "rank 0"
         if rule and (self._buffers.may_differ or self._is_first_step):
-            self._buffers.broadcast(self._channel.transport)
+            self._buffers.broadcast(self.channel.transport)
 
     # ------------------------------------------------------------------ the common model
 
     def _refresh_common_model(self) -> None:
         """Give it the values of this step; what takes a message is refreshed only at times."""
-        statistics = self.common_model.statistics
-        interval = self._interval(self._travel, _STATISTICS_INTERVAL)
-        is_due = self._is_first_step or self._steps >= self._refreshed_at + interval
-        if is_due:
-            self._refreshed_at = self._steps
+        is_first = self._is_first_step
+        is_due = self._takes_turn("statistics", self._travel, _STATISTICS_INTERVAL, is_first)
         if is_due and not self._is_paused:
-            statistics.send(self._steps)
-            if self._is_first_step:
-                statistics.receive()
-        self.common_model.after_step(self._workers, self._steps, is_due)
+            self.common_model.statistics.send(waits=is_first)
+        self.common_model.after_step(self._workers, self.steps_taken, is_due)
 
     def after_loading_workers(self) -> None:
         """Follow a checkpoint with the weights of all workers; collective.
@@ -417,18 +312,15 @@ class Supervisor:
         """
         workers = self._workers
         common_model = self.common_model
-        if self._obstacle or not (self.is_active and (self._steps or workers.clock)):
+        if self.fall_back.reason or not (self.is_active and (self.steps_taken or workers.clock)):
             return
         common_model.forget()
         common_model.statistics.note()
-        common_model.statistics.send(self._steps)
-        common_model.statistics.receive()
-        common_model.renew(workers, self._steps)
-        if not common_model.lacks_mean:
-            return
+        common_model.statistics.send(waits=True)
+        common_model.renew(workers, self.steps_taken)
         if not obstacles.workers_differ(workers):  # after the last step, the reference is older
             common_model.use_mean(self._copy_of_weights().rows)
-        elif not common_model.has_values and (self._steps or workers.method.topology is None):
+        elif not common_model.has_values and (self.steps_taken or workers.method.topology is None):
             self.use_true_mean()
 
     @torch.inference_mode(False)
@@ -451,46 +343,25 @@ class Supervisor:
         with workers.guard.hold():
             mean = self._copy_of_weights()
             Pipeline(transfers(workers.transport, mean, None), workers.transport.window).wait()
-            common_model.statistics.send(self._steps)
-            common_model.statistics.receive()
+            common_model.statistics.send(waits=True)
         common_model.use_mean(mean.rows)
 
-    # ------------------------------------------------------------------ identical workers
-
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    @without_autocast()
-    def _fall_back(self) -> None:
-        """Go on with the identical workers of quantized gradients; collective."""
-        workers = self._workers
-        self._job.fall_back(self._obstacle)
-        self.common_model.statistics.repair()
-        shares_work = self._obstacle == obstacles.COMMUNICATES and workers.engine.lr() > 0
-        if shares_work and not obstacles.workers_differ(workers):
-            workers.declare_identical()  # a rank's state is that of its share, and has no mean
-        self.optimizer.set_method(self._job.options.method)
-        self._averages.make_identical(workers)
-        if self._obstacle == obstacles.UNAVERAGED:
-            self._master_copies = obstacles.MasterCopies(self._unaveraged.trained)
-        self._obstacle = ""
-        self.common_model.note_equal()
+    # ------------------------------------------------------------------ other methods
 
     def _fall_back_at_risk(self, reason: str) -> None:
         """Fall back because the optimizer has found that streaming would lose; collective."""
-        self._obstacle = self._obstacle or reason
+        self.fall_back.reason = self.fall_back.reason or reason
         self._drain()
-        self._fall_back()
+        self.fall_back.run()
 
     def after_change(self) -> None:
         """Follow a new method of ``auto()``; the old one's common values are gone. Collective."""
         self._drain()
-        self._first_step = self._steps + 1
-        if not self._workers.has_rounds:
-            self.common_model.note_equal()
-            return
-        self.common_model.forget()
-        self.common_model.mean.withdraw()
-        self._buffers.may_differ = True  # DDP would have broadcast them in the next pass
-        self._follow_buffer_rule()
+        self._first_step = self.steps_taken + 1
+        self.common_model.note_equal()
+        if self._workers.has_rounds:
+            self._buffers.may_differ = True  # DDP would have broadcast them in the next pass
+            self._follow_buffer_rule()
 
     # ------------------------------------------------------------------ hvd.join()
 
@@ -498,42 +369,30 @@ class Supervisor:
         """Tell the ranks that still have data to send no more reports."""
         self.common_model.mean.stop_stepping()
         self.common_model.statistics.repair()
-        if self._channel.goes_through_horovod:  # Horovod's join must not begin beside a message
+        if self.channel.goes_through_horovod:  # Horovod's join must not begin beside a message
             self._drain()
         elif not self._is_paused:
-            self._reports.append((self._steps, self._start_gather(Report(is_present=0))))
+            self._reports.append((self.steps_taken, self._start_gather(Report(is_present=0))))
 
     def after_join(self, steps: list[int]) -> None:
         """Go on together, given the ``steps_taken`` of all ranks; collective."""
         if len(set(steps)) == 1:
             self._drain()
         else:
-            self._channel.close()
-            self._channel = Channel(self._connect)
+            self.channel.close()
+            self.channel = Channel(self._connect)
             self._reports.clear()
             NORMS.restart()
             self.common_model.statistics.restart(self._connect)
-            self._steps = max(steps)
-            self._reported_at = 0
-            self._refreshed_at = 0
+            self.steps_taken = max(steps)
+            self._sent_at.clear()
             self.bad_steps.after_step(ends_skip=True)
             self.bad_steps.is_alert = False
         self._is_paused = False
-        self.common_model.renew(self._workers, self._steps)
-
-    @property
-    def steps_taken(self) -> int:
-        """The steps that this rank has taken with the optimizer."""
-        return self._steps
+        self.common_model.renew(self._workers, self.steps_taken)
 
     def _drain(self) -> None:
         while self._reports:
             _, message = self._reports.popleft()
             message()
         self.common_model.statistics.receive()
-
-
-def _ranks_of_worker(workers: Any) -> set[int]:
-    *inside, across = workers.transport.levels()
-    parts = [each for each in (*inside, workers.shards) if each.size > 1]
-    return {across.job_ranks[across.rank], *(rank for each in parts for rank in each.job_ranks)}

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache
 from itertools import chain
-from typing import Any, Protocol
+from typing import Any
 from weakref import ref
 
 import torch
@@ -20,6 +20,7 @@ from torch._C import DisableTorchFunctionSubclass
 from torch.overrides import handle_torch_function, has_torch_function_unary
 from torch.utils.weak import WeakIdKeyDictionary
 
+from consensus_opt.prefix.guarantees.common_model import CommonModel
 from consensus_opt.prefix.guarantees.writes import Call, shares_memory
 
 _ALIASES = {"data", "detach"}
@@ -32,14 +33,8 @@ _METADATA = {
 }
 
 
-class Model(Protocol):
-    """What a watch needs of a ``CommonModel``, which it does not keep alive."""
-
-    watched: list[Tensor]
-
-
 class Watch:
-    """The weights of a process, and their views.
+    """The weights of a process, and their views; it keeps no model alive.
 
     Args:
         on_use: Makes a call that needs the values of some of them, and returns its result.
@@ -50,14 +45,14 @@ class Watch:
         self._watched_kind = cache(self._subclass)
         self._plain_kinds: dict[type, type] = {}
         self._owners: Any = WeakIdKeyDictionary()  # the weight of each view
-        self._models: list[ref[Model]] = []
+        self._models: list[ref[CommonModel]] = []
 
     @property
     def is_on(self) -> bool:
         """Whether uses are seen at present."""
         return bool(self._models)
 
-    def start(self, models: Iterable[Model]) -> None:
+    def start(self, models: Iterable[CommonModel]) -> None:
         """Watch the weights of these models, and the living views that a script has taken."""
         self.stop()
         self._models = list(map(ref, models))

@@ -19,6 +19,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from consensus_opt.compression.checksums import checksum
 from consensus_opt.prefix.guarantees.weights import storage_of
 from consensus_opt.rounds.probes import Searched
+from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.transports.tensors import addresses, bits_of, can_be_averaged, local, overwrite
 
 COPIES_IN = ("copy_", "__setitem__")
@@ -227,25 +228,32 @@ class UnseenWrites:
     """
 
     def __init__(self) -> None:
+        self._tensors: Collection[Tensor] = ()
         self._addresses: list[int] = []
         self._searched = Searched([])
         self._sums: Tensor | None = None
 
-    def note(self, tensors: list[Tensor], sums: Tensor | None) -> None:
-        """Take the present values as those to compare with; ``sums`` may be known already."""
-        self._sums = self._checksums(tensors) if sums is None and tensors else sums
+    def note(self, tensors: list[Tensor], streaming: Writes) -> None:
+        """Take the present values as those to compare with."""
+        self._tensors, self._sums = tensors, None
+        if streaming.source is not None and streaming.source.x.tensors is tensors:
+            self._tensors, self._sums = streaming.source.named.values(), streaming.sums
+        if self._sums is None and tensors:
+            self._sums = self._checksums()
 
-    def are_found(self, tensors: list[Tensor]) -> bool:
-        """Compare, once after each ``note``; with no tensors, only skip that comparison."""
+    def skip(self) -> None:
+        """Find nothing until the next ``note``."""
+        self._sums = None
+
+    def are_found(self) -> bool:
+        """Compare, once after each ``note``."""
         sums, self._sums = self._sums, None
-        return (
-            bool(tensors) and sums is not None and not self._checksums(tensors).to(sums).equal(sums)
-        )
+        return sums is not None and not self._checksums().to(sums).equal(sums)
 
-    def _checksums(self, tensors: list[Tensor]) -> Tensor:
-        if (places := addresses(tensors)) != self._addresses:
+    def _checksums(self) -> Tensor:
+        if (places := addresses(self._tensors)) != self._addresses:
             self._addresses = places
-            self._searched = Searched(tensors)
+            self._searched = Searched(self._tensors)
         return self._searched.checksums()
 
 
