@@ -19,8 +19,8 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt.backends.ledger import Operation
 from consensus_opt.prefix import patches
-from consensus_opt.prefix.guarantees import watchdog
-from consensus_opt.prefix.guarantees.deadlocks import Standstill, find_deadlock
+from consensus_opt.prefix.watchdog import thread
+from consensus_opt.prefix.watchdog.deadlocks import Standstill, find_deadlock
 from tests.prefix.test_local_steps import adam, network, options, train
 from tests.support.harness import run_ranks, run_ranks_loosely
 from tests.support.launchers import launch_loosely
@@ -45,7 +45,7 @@ def start(launcher: str) -> tuple[Any, Any, Any]:
 
 
 def main(launcher: str, habit: str) -> None:
-    watchdog.POLL_SECONDS = POLL_SECONDS
+    thread.POLL_SECONDS = POLL_SECONDS
     patches.start(options("controlled_streaming", 20))
     library, model, optimizer = start(launcher)
     rank = dist.get_rank() if library is dist else library.rank()
@@ -93,7 +93,7 @@ def test_ranks_in_different_calls_of_the_script_get_the_error_too() -> None:
 def start_rank(method: str, log: Path) -> Callable[[], None]:
     """Write standard error to the log, and return what takes a step."""
     os.dup2(os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND), 2)
-    watchdog.POLL_SECONDS = POLL_SECONDS
+    thread.POLL_SECONDS = POLL_SECONDS
     patches.start(options(method, 100))
     model = DDP(network())
     optimizer = adam(model)

@@ -14,7 +14,6 @@ All ranks skip a bad step together.          ``bad_steps.py``
 Buffers get rank 0's values.                 ``buffers.py``
 What needs averaged gradients gets them.     ``obstacles.py``, ``averages.py`` and
                                              ``collectives.py`` find it; ``fall_back.py`` acts
-Ranks do not wait for each other for ever.   ``watchdog.py``
 ===========================================  ====================================================
 
 The ranks agree through ``channel.py``, whose messages no healthy step waits for.

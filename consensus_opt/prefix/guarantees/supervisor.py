@@ -36,9 +36,9 @@ from consensus_opt.prefix.guarantees.norms import NORMS
 from consensus_opt.prefix.guarantees.setup import start_common_model
 from consensus_opt.prefix.guarantees.statistics import Statistics
 from consensus_opt.prefix.guarantees.step_hooks import LateHooks
-from consensus_opt.prefix.guarantees.watchdog import Watchdog
 from consensus_opt.prefix.guarantees.weights import Weights
 from consensus_opt.prefix.notices import say_on_rank_0
+from consensus_opt.prefix.watchdog.thread import Watchdog
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.pipeline import Pipeline

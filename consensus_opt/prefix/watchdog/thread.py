@@ -2,7 +2,7 @@
 
 A thread looks at the training thread every few seconds. A rank that makes no progress says in the
 job's store where it is, what it waits for and what it has begun, and reads what the others have
-said. ``deadlocks.py`` draws the conclusion.
+said.
 """
 
 from __future__ import annotations
@@ -28,8 +28,9 @@ from consensus_opt.backends.ledger import AWAITED, LEDGERS, Operation
 from consensus_opt.errors import RankMismatchError
 from consensus_opt.log import write
 from consensus_opt.prefix.guarantees.collectives import ScriptCollectives
-from consensus_opt.prefix.guarantees.deadlocks import Standstill, find_deadlock
 from consensus_opt.prefix.notices import say_on_rank_0
+from consensus_opt.prefix.watchdog import recorder
+from consensus_opt.prefix.watchdog.deadlocks import Standstill, find_deadlock
 from consensus_opt.transports import pipeline
 
 POLL_SECONDS = 2.0
@@ -96,7 +97,7 @@ class Watchdog:
         if self._still_polls < _STILL_POLLS:
             return None
         awaited = self._awaited()
-        begun = {**self._collectives.begun(), **_begun_by_transports()} if awaited else {}
+        begun = {**recorder.begun(self._collectives), **_begun_by_transports()} if awaited else {}
         place, *_ = progress
         return Standstill(place, awaited, begun) if progress == self._read_progress() else None
 
@@ -111,7 +112,7 @@ class Watchdog:
         rounds = [thread for thread, frame in frames.items() if _is_in_round(frame)]
         found = [AWAITED.get(thread) for thread in rounds]
         if self._training_thread in AWAITED or not _waits_for_round(training):
-            own = AWAITED.get(self._training_thread) or self._collectives.awaited(training)
+            own = AWAITED.get(self._training_thread) or recorder.awaited(training)
             found.insert(0, own)
         known = [each for each in found if each is not None]
         return known if known == found else []

@@ -1,0 +1,79 @@
+"""Reads from torch's flight recorder which collective calls a rank has begun, and waits for.
+
+A group's sequence number also counts ``send`` and ``recv``, so it differs between ranks that have
+made the same progress. The recorder has the numbers by which collectives are matched.
+"""
+
+from __future__ import annotations
+
+import json
+import linecache
+import re
+from types import FrameType
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from consensus_opt.backends import process_groups
+from consensus_opt.backends.ledger import Operation
+from consensus_opt.prefix.guarantees.collectives import (
+    HOROVOD,
+    ScriptCollectives,
+    groups,
+    sequence_numbers,
+)
+
+_NEEDS_ALL = re.compile("barrier|(all_reduce|all_gather|reduce_scatter).*")
+_MAY_NEED_SOME = re.compile("broadcast|reduce|gather|scatter|all_to_all.*")
+_RECORDERS = ("_dump_fr_trace_json", "_dump_nccl_trace_json")
+"""Those of gloo, which older releases of torch lack, and of NCCL."""
+
+
+def begun(calls: ScriptCollectives) -> dict[str, dict[str, int]]:
+    """Return by group and kind a number that no collective which this rank has begun exceeds.
+
+    It is exact, unless the flight recorder has dropped the group's last collective since.
+    """
+    found = {group.group_name: sequence_numbers(group) for group in groups()}
+    for each in _recorded():
+        if each.kind in found.get(each.group, ()):
+            found[each.group][each.kind] = each.number
+    found = {name: numbers for name, numbers in found.items() if numbers}
+    of_horovod = list(calls.of_horovod.items())
+    return {**found, HOROVOD: {str(ranks): count for ranks, count in of_horovod}}
+
+
+def awaited(frame: FrameType | None) -> Operation | None:
+    """Return torch's collective in which a thread blocks, given its innermost frame.
+
+    That is not known of a wait for a handle or for a GPU, and of ``send`` and ``recv``.
+    """
+    if frame is None or frame.f_globals is not vars(dist.distributed_c10d):
+        return None
+    function = frame.f_code.co_name
+    needs_all = bool(_NEEDS_ALL.fullmatch(function))
+    line = linecache.getline(frame.f_code.co_filename, frame.f_lineno or 0)
+    if line.strip() != "work.wait()" or not (needs_all or _MAY_NEED_SOME.fullmatch(function)):
+        return None
+    group: Any = frame.f_locals["group"] or dist.group.WORLD
+    ranks = groups().get(group)
+    recorded = [each for each in _recorded() if each.group == group.group_name]
+    if ranks is None or not recorded:
+        return None
+    name = "" if process_groups.is_own(group) else recorded[-1].name
+    return recorded[-1]._replace(ranks=list(ranks), needs_all=needs_all, name=name)
+
+
+def _recorded() -> list[Operation]:
+    """Return the latest collectives in their order, without their ranks."""
+    module = torch._C._distributed_c10d
+    dumps = [getattr(module, name)() for name in _RECORDERS if hasattr(module, name)]
+    entries = [each for dump in dumps for each in json.loads(dump).get("entries", ())]
+    found = []
+    for each in sorted(entries, key=lambda each: each["time_created_ns"]):
+        if not each["is_p2p"]:
+            group, _ = each["process_group"]
+            backend, _, name = each["profiling_name"].partition(":")
+            found.append(Operation(group, backend, each["collective_seq_id"], (), name=name))
+    return found
