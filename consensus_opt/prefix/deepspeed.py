@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 from consensus_opt.backends.replica_size import ranks_per_worker
 from consensus_opt.integrations.autopatch import block
-from consensus_opt.integrations.autopatch.deepspeed import INITIALIZE
+from consensus_opt.integrations.autopatch import deepspeed as autopatch
 from consensus_opt.methods import Method
 from consensus_opt.patching import after_import, wrap
 from consensus_opt.prefix.deepspeed_norm import EngineNorm
@@ -39,7 +39,7 @@ _SAVES_OWN = (
 
 def install(job: PrefixedJob) -> None:
     """Handle the calls of ``deepspeed.initialize``, which importing the package has wrapped."""
-    INITIALIZE.handle_with(partial(_initialize, job))
+    autopatch.handler = partial(_initialize, job)
     reads = partial(_read_masters, job)
     after_import("deepspeed.utils", lambda utils: wrap(utils, "safe_get_full_fp32_param", reads))
 

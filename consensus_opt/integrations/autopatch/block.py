@@ -12,9 +12,8 @@ import importlib
 import json
 import os
 import re
-from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
-from contextvars import ContextVar
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -48,28 +47,9 @@ OPTIONS: dict[str, Any] = {
     "telemetry": Any | None,
 }
 """The keys beside the arguments of the recipe, with their types."""
-_IS_ADAPTERS_CALL = ContextVar("is_adapters_call", default=False)
 _STRING_OR_NON_FINITE = re.compile(
     r'"(?:\\.|[^"\\\n])*"|(?<=[:,\[])\s*(NaN|-?Infinity)(?=\s*[,\]}])'
 )
-
-
-@contextmanager
-def adapters_call() -> Iterator[None]:
-    """Mark the call of ``deepspeed.initialize`` that the adapter makes after reading the block.
-
-    Otherwise ``consensus-opt run`` would take it for the script's call, and add a block again.
-    """
-    token = _IS_ADAPTERS_CALL.set(True)
-    try:
-        yield
-    finally:
-        _IS_ADAPTERS_CALL.reset(token)
-
-
-def is_adapters_call() -> bool:
-    """Tell whether this thread is inside :func:`adapters_call`."""
-    return _IS_ADAPTERS_CALL.get()
 
 
 def read_config(arguments: Mapping[str, Any]) -> dict[str, Any]:

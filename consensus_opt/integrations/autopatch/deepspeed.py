@@ -22,44 +22,30 @@ Handler: TypeAlias = Callable[[dict[str, Any], Callable[[], Any]], Any]
 """Creates an engine, given a call's arguments by name and a function that passes the call on."""
 
 
-class _Initialize:
-    """Routes each call of ``deepspeed.initialize`` to DeepSpeed, the adapter or a handler."""
+def read_block(arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
+    """Give a call with the block to the adapter, and any other to DeepSpeed."""
+    if not block.is_given(arguments):
+        return plain()
+    from consensus_opt.integrations.deepspeed import start
 
-    def __init__(self) -> None:
-        self._handler: Handler | None = None
-
-    def handle_with(self, handler: Handler) -> None:
-        """Give the script's calls to a handler, with or without the block."""
-        self._handler = handler
-
-    def around(self, original: Callable[..., Any]) -> Callable[..., Any]:
-        """Return the function that replaces DeepSpeed's."""
-
-        @functools.wraps(original)
-        def initialize(*args: Any, **kwargs: Any) -> Any:
-            given = inspect.signature(original).bind(*args, **kwargs).arguments
-            plain = functools.partial(original, *args, **kwargs)
-            if _is_from_lightning(given.get("args")):
-                return plain()
-            if self._handler is not None and not block.is_adapters_call():
-                return self._handler(given, plain)
-            if not block.is_given(given):
-                return plain()
-            from consensus_opt.integrations.deepspeed import start
-
-            return start(given)
-
-        return initialize
+    return start(arguments)
 
 
-INITIALIZE = _Initialize()
+handler: Handler = read_block
+"""Takes the calls of ``deepspeed.initialize``; ``consensus-opt run`` puts its own here."""
 
 
 def _wrap(deepspeed: Any) -> None:
-    if not inspect.isfunction(getattr(deepspeed, "initialize", None)):  # another package's name
+    original = getattr(deepspeed, "initialize", None)
+    if not inspect.isfunction(original):  # another package has that name
         return
-    original = deepspeed.initialize
-    initialize = INITIALIZE.around(original)
+
+    @functools.wraps(original)
+    def initialize(*args: Any, **kwargs: Any) -> Any:
+        given = inspect.signature(original).bind(*args, **kwargs).arguments
+        plain = functools.partial(original, *args, **kwargs)
+        return plain() if _is_from_lightning(given.get("args")) else handler(given, plain)
+
     for module in list(sys.modules.values()):  # also after "from deepspeed import initialize"
         if type(module) is ModuleType and vars(module).get("initialize") is original:
             vars(module)["initialize"] = initialize

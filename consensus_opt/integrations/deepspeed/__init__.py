@@ -20,6 +20,7 @@ from torch import nn
 
 from consensus_opt.backends.detect import refuse_to_train_alone
 from consensus_opt.integrations.autopatch import block
+from consensus_opt.integrations.autopatch import deepspeed as autopatch
 from consensus_opt.integrations.deepspeed import config as configuration
 from consensus_opt.integrations.deepspeed import library, patches
 from consensus_opt.integrations.deepspeed.checkpoints import keep_checkpoints
@@ -29,13 +30,12 @@ from consensus_opt.integrations.deepspeed.optimizer import EngineOptimizer as En
 from consensus_opt.integrations.deepspeed.replica import Replica
 from consensus_opt.log import warn
 from consensus_opt.optimizer.schedulers import scheduled_steps
+from consensus_opt.patching import patched
 
 _ATTRIBUTE = "_consensus_opt"
 
 
 def __getattr__(name: str) -> Any:
-    if name.startswith("_") and not name.startswith("__"):  # a module of this package
-        raise AttributeError(name)
     return getattr(importlib.import_module("deepspeed"), name)
 
 
@@ -184,5 +184,6 @@ def _plain_engine(arguments: dict[str, Any], config: dict[str, Any]) -> tuple[An
     """Call DeepSpeed's ``initialize`` with this configuration, without the block."""
     config = {key: value for key, value in config.items() if key != block.BLOCK}
     deepspeed = library.import_deepspeed()
-    with block.only_config(arguments), block.adapters_call():
+    # The handler of consensus-opt run would take this call for the script's, and add a block again.
+    with block.only_config(arguments), patched(autopatch, handler=autopatch.read_block):
         return tuple(deepspeed.initialize(**arguments | {"config": config}))

@@ -8,10 +8,10 @@ from functools import partial
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
 from consensus_opt.gradient_sync.steps import ReducingEngine
+from consensus_opt.integrations.deepspeed.partitions import with_masters
 from consensus_opt.integrations.deepspeed.route import DeepSpeedRoute
 from consensus_opt.integrations.deepspeed.weight_changes import WrittenWeights
 from consensus_opt.methods import Method
@@ -104,24 +104,6 @@ class Masters:
         """Load nothing."""
 
     @torch.no_grad()
-    def clear_padding(self) -> None:
-        """Zero the padding of stage 3's shards, which is uninitialized and would count in norms."""
-        optimizer = self.engine.optimizer
-        if not self._is_stage_3():
-            return
-        rank = dist.get_rank(optimizer.dp_process_group)
-        groups = zip(optimizer.fp16_groups, optimizer.fp32_partitioned_groups_flat, strict=True)
-        for weights, flat in groups:
-            end = 0
-            for weight in weights:
-                size = weight.ds_tensor.numel()
-                held = min(size, max(0, weight.ds_numel - rank * size))
-                flat[end + held : end + size].zero_()
-                weight.ds_tensor.data.view(-1)[held:].zero_()
-                end += size
-            flat[end:].zero_()
-
-    @torch.no_grad()
     def refresh(self) -> None:
         """Rebuild the model's weights from the masters.
 
@@ -139,7 +121,8 @@ class Masters:
         elif hasattr(optimizer, "fp16_groups"):
             groups = zip(optimizer.fp16_groups, optimizer.param_groups, strict=True)
             for weights, group in groups:
-                _copy(group["params"], weights)
+                for weight, master in with_masters(weights, group["params"]).items():
+                    weight.copy_(master.view(weight.shape))
         self.written.note_rebuilt()
 
     def regather(self) -> None:
@@ -249,11 +232,3 @@ class DeepSpeedEngine(ReducingEngine):
 
     def spell(self, name: str, value: object) -> str:
         return as_json(name, value)
-
-
-def _copy(masters: list[Tensor], weights: list[Tensor]) -> None:
-    """Copy masters, one for each weight or one flat tensor for all, to the weights."""
-    if len(masters) < len(weights):
-        masters = list(torch.split(masters[0], [weight.numel() for weight in weights]))
-    for master, weight in zip(masters, weights, strict=True):
-        weight.copy_(master.view(weight.shape))

@@ -29,7 +29,7 @@ from consensus_opt.gradient_sync.layout import BUCKET_VALUES, bucket_values
 from consensus_opt.integrations.deepspeed.gradient_edits import GradientEdits
 from consensus_opt.integrations.deepspeed.repeats import RepeatedGradients
 from consensus_opt.integrations.deepspeed.slices import Slice, find_slices
-from consensus_opt.patching import WeakHook, patched
+from consensus_opt.patching import WeakHook, patched, require
 from consensus_opt.rounds.monitoring.run_log import LOG
 from consensus_opt.transports import Transport
 
@@ -38,14 +38,20 @@ _IN_FLIGHT = 4
 _BUCKETS_PER_GRADIENT = 2
 """How many buckets one gradient may start. After a large reduction, more would stall the pass."""
 
-# If ZeRO's optimizer lacks one of these attributes, the exchange blocks instead of overlapping.
 _EPILOGUE = "independent_gradient_partition_epilogue"
 _PARTITIONS = "_DeepSpeedZeroOptimizer_Stage3__param_id_to_grad_partition"
+_AT_STAGE_3 = f"{_PARTITIONS} reduce_and_partition_stream"
 _BELOW_STAGE_3 = (
     "params_already_reduced get_param_id get_param_gradient_attribute all_grad_tensors "
     "reduction_stream reduce_gradients reduce_independent_p_g_buckets_and_remove_grads "
-    "use_grad_accum_attribute"
+    "use_grad_accum_attribute params_in_partition first_offset"
 )
+
+
+def check_names(zero: Any, stage: int) -> None:
+    """Raise ``ImportError`` if ZeRO's optimizer lacks a name that the exchange needs."""
+    of_stage = _AT_STAGE_3 if stage == 3 else _BELOW_STAGE_3
+    require("deepspeed", zero, f"averaged_gradients dp_process_group {_EPILOGUE} {of_stage}")
 
 
 class _InFlight(NamedTuple):
@@ -82,48 +88,33 @@ class ZeROAverager(HookedAverager):
         self._edits = GradientEdits(zero, transport)
         self._make_plan()
 
-        missing = self._missing_attributes()
-        self._may_overlap = not missing
+        self._may_overlap = True
         self._overlaps = False
         # Stage 1 reduces only after the pass, and turning its overlap_comm on would break
         # no_sync(). So this class hands it the gradients during the pass.
-        self._drives_reduction = self._stage == 1 and not zero.overlap_comm and not missing
-        self._has_partitions = self._stage == 3 and not missing
+        self._drives_reduction = self._stage == 1 and not zero.overlap_comm
         self._undo.callback(self._repeats.stop_watching)
         if self._drives_reduction:
             self._wrap("reduce_gradients", partial(_call_instead, WeakHook(self._reduce_rest)))
-        if _EPILOGUE not in missing:
-            self._wrap(_EPILOGUE, partial(_call_after, WeakHook(self._after_epilogue)))
+        self._wrap(_EPILOGUE, partial(_call_after, WeakHook(self._after_epilogue)))
         if self._stage < 3 and hasattr(zero, "average_tensor"):
             self._wrap("average_tensor", partial(_reduce_and_record, zero))
-        self._warn_if_blocking(missing)
+        self._warn_if_blocking()
 
     def _wrap(self, name: str, around: Callable[..., Any]) -> None:
         """Let a method of ZeRO call ``around(original, ...)``, until this averager is removed."""
         replacement = partial(around, getattr(self._zero, name))
         self._undo.enter_context(patched(self._zero, **{name: replacement}))
 
-    def _missing_attributes(self) -> list[str]:
-        """Return the attributes that overlapping needs, and that this release of ZeRO lacks."""
-        of_stage = _PARTITIONS if self._stage == 3 else _BELOW_STAGE_3
-        needed = [_EPILOGUE, *of_stage.split()]
-        return [name for name in needed if not hasattr(self._zero, name)]
-
-    def _warn_if_blocking(self, missing: list[str]) -> None:
+    def _warn_if_blocking(self) -> None:
         size = self._engine.zero_reduce_bucket_size()
         total = sum(each.numel() for each in self._unsharded.values())
-        if dist.get_rank() != 0:
-            return
-        if missing:
-            reason = f"this DeepSpeed lacks {missing[0]}; update consensus-opt"
-        elif size > max(self._bucket_size, total / 4):
-            reason = (
+        if dist.get_rank() == 0 and size > max(self._bucket_size, total / 4):
+            LOG.warning(
+                "The backward pass cannot hide the exchange of gradients, because "
                 f'"reduce_bucket_size" is {size:,} for {total:,} parameters; leave it out, or if '
-                f"the job begins with local steps, set it to {self._bucket_size}"
+                f"the job begins with local steps, set it to {self._bucket_size}."
             )
-        else:
-            return
-        LOG.warning("The backward pass cannot hide the exchange of gradients, because %s.", reason)
 
     def _make_plan(self) -> None:
         """Divide all parameters into buckets, including those of which this rank holds nothing."""
@@ -141,7 +132,7 @@ class ZeROAverager(HookedAverager):
             return
         name = self._names[id(parameter)]
         is_last = is_last_pass(self._engine)
-        if self._has_partitions or (self._drives_reduction and is_last):
+        if self._stage == 3 or (self._drives_reduction and is_last):
             self._repeats.watch(parameter, partial(WeakHook(self._before_repeat), name))
         is_whole = getattr(parameter, "ds_grad_is_ready", True)  # a tiled layer has several parts
         if is_whole and is_last:
@@ -153,7 +144,7 @@ class ZeROAverager(HookedAverager):
         if self._drives_reduction and name not in self._unreduced:
             self._repeated.add(name)
             self._repeats.divert(parameter)
-        elif self._has_partitions and parameter.grad is None:
+        elif self._stage == 3 and parameter.grad is None:
             with self._on_stream(joins=False):
                 self._finish_buckets()  # one of them may write to this partition
                 self._repeats.set_aside(getattr(self._zero, _PARTITIONS)[parameter.ds_id])
@@ -350,7 +341,7 @@ class ZeROAverager(HookedAverager):
         If ``joins`` is true, the current stream then waits for the work of the block.
         """
         name = "reduction_stream" if self._stage < 3 else "reduce_and_partition_stream"
-        stream = getattr(self._zero, name, None)
+        stream = getattr(self._zero, name)
         if stream is None or (self._stage < 3 and not self._zero.overlap_comm):
             yield
             return
@@ -393,9 +384,8 @@ def _reduce_and_record(
     With our small buckets, a large gradient bypasses ZeRO's buffer. DeepSpeed before 0.20.2 frees
     it as soon as its reduction is queued, so the backward pass could overwrite it.
     """
-    stream = getattr(zero, "reduction_stream", None)
-    if zero.overlap_comm and stream is not None:
-        tensor.record_stream(stream)
+    if zero.overlap_comm and zero.reduction_stream is not None:
+        tensor.record_stream(zero.reduction_stream)
     return original(tensor, *args, **kwargs)
 
 

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from consensus_opt.advice import advice
 from consensus_opt.integrations.deepspeed.engine import DeepSpeedEngine, Masters
-from consensus_opt.integrations.deepspeed.matrices import mark_masters
+from consensus_opt.integrations.deepspeed.partitions import clear_padding, mark_masters
 from consensus_opt.integrations.deepspeed.weight_changes import LoadedWeights
 from consensus_opt.integrations.from_json.sinks import open_sinks
 from consensus_opt.methods import Method
@@ -47,7 +47,7 @@ class EngineOptimizer(ConsensusOptimizer):
         masters: Any = Masters(engine, shards=shards)
         of_masters = DeepSpeedEngine(masters)
         of_masters.check_method(method)
-        masters.clear_padding()
+        clear_padding(engine)
         mark_masters(engine)
         super().__init__(
             masters,

@@ -19,8 +19,8 @@ from consensus_opt.backends.route import Route
 from consensus_opt.gradient_sync.buckets import HookedAverager
 from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.integrations.deepspeed.config import check_exchange, check_quantized
-from consensus_opt.integrations.deepspeed.gradients import ZeROAverager, is_last_pass
-from consensus_opt.integrations.deepspeed.stored_values import stored_values
+from consensus_opt.integrations.deepspeed.gradients import ZeROAverager, check_names, is_last_pass
+from consensus_opt.integrations.deepspeed.partitions import stored_values
 from consensus_opt.patching import patched, require
 from consensus_opt.transports import HierarchicalTransport, Transport
 
@@ -59,12 +59,10 @@ class DeepSpeedRoute(Route):
         engine = self._engine
         check_exchange(engine.config, engine.module)
         require("deepspeed", engine, "enable_backward_allreduce inside_no_sync_ctxt")
-        stage = engine.zero_optimization_stage()
-        if not stage:
+        if stage := engine.zero_optimization_stage():
+            check_names(engine.optimizer, stage)
+        else:
             require("deepspeed", engine, "buffered_allreduce_fallback")
-            return
-        own = "reduce_and_partition_stream" if stage == 3 else "params_in_partition first_offset"
-        require("deepspeed", engine.optimizer, f"averaged_gradients dp_process_group {own}")
 
     def before_optimizer_step(self) -> None:
         """Complete ZeRO's shard, inside ``engine.step()``."""

@@ -227,19 +227,12 @@ def quantized_keeps_the_habits_of_stage_1(folder: Path) -> None:
 @CHECKS.add
 @SMALL_BUCKETS
 def quantized_blocks_where_zero_cannot_overlap(folder: Path) -> None:
-    """Reentrant checkpoints share a layer, or a release of DeepSpeed lacks a name."""
+    """Reentrant checkpoints share a layer."""
     twice, engine = ([*LAYERS, 15], True), make(1, consensus=EIGHT_BITS)
     assert train(engine, 2, *twice)[-1][0] == 0
     exact = exact_mean(engine, lambda model, rank: model(rank, 2, twice[0]))
     backward(engine, 2, *twice)
     assert_holds(engine, exact)
-    for stage, name in freeing([(3, "_PARTITIONS"), (2, "_EPILOGUE"), (1, "_BELOW_STAGE_3")]):
-        with logged() as lines, mock.patch.object(gradients, name, "gone"):
-            assert train(blocking := make(stage), 3)[-1][0] == 0
-        train(engine := make(stage), 3)
-        assert torch.equal(weights(blocking), weights(engine))
-        assert len(lines) == (dist.get_rank() == 0)
-        assert all("lacks gone" in each for each in lines)
 
 
 def full_gradient(engine: Any) -> Tensor:

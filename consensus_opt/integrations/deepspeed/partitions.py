@@ -1,0 +1,114 @@
+"""Where the values of each weight lie in an engine's master weights, at every ZeRO stage."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from consensus_opt.compression.parameters.matrices import Matrix, mark_matrices, sides_of
+
+
+class _Piece(NamedTuple):
+    """The values of a flattened weight that this rank holds, and their start in a flat master."""
+
+    weight: Any
+    held: range
+    start: int
+
+    @property
+    def in_master(self) -> slice:
+        return slice(self.start, self.start + len(self.held))
+
+
+def _at_stage_3(zero: Any) -> Iterator[tuple[Tensor, list[_Piece]]]:
+    """Each weight is padded and cut into equal pieces, which follow each other in a master."""
+    rank = zero.dp_process_group.rank()
+    for weights, master in zip(zero.fp16_groups, zero.fp32_partitioned_groups_flat, strict=True):
+        pieces, start = [], 0
+        for weight in weights:
+            size = weight.partition_numel()
+            held = range(rank * size, min(weight.ds_numel, (rank + 1) * size))
+            pieces.append(_Piece(weight, held, start))
+            start += size
+        yield master, pieces
+
+
+def _below_stage_3(zero: Any) -> Iterator[tuple[Tensor, list[_Piece]]]:
+    """A master is a slice of all weights of its group; without ZeRO there are no such groups."""
+    groups: Any = getattr(zero, "bit16_groups", None) or getattr(zero, "bf16_groups", ())
+    for weights, group in zip(groups, zero.param_groups, strict=False):
+        pieces = [_fragment(each) for each in weights if getattr(each, "_hp_mapping", None)]
+        yield from ((master, pieces) for master in group["params"])
+
+
+def _fragment(weight: Any) -> _Piece:
+    mapping = weight._hp_mapping
+    first = int(mapping.lp_fragment_address.start)
+    held = range(first, first + int(mapping.lp_fragment_address.numel))
+    return _Piece(weight, held, int(mapping.hp_fragment_address.start))
+
+
+def with_masters(weights: Sequence[Tensor], masters: Sequence[Tensor]) -> dict[Tensor, Tensor]:
+    """Pair the weights of a 16-bit optimizer with its masters, which may be one flat tensor."""
+    if len(masters) < len(weights):
+        masters = torch.split(masters[0].detach(), [each.numel() for each in weights])
+    return dict(zip(weights, masters, strict=True))
+
+
+@torch.no_grad()
+def clear_padding(engine: Any) -> None:
+    """Zero the padding of stage 3's shards, which is uninitialized and would count in norms."""
+    if engine.zero_optimization_stage() != 3:
+        return
+    for master, pieces in _at_stage_3(engine.optimizer):
+        ends = [*(each.start for each in pieces[1:]), len(master)]
+        for piece, end in zip(pieces, ends, strict=False):
+            master[piece.in_master.stop : end].zero_()
+            piece.weight.ds_tensor.data.view(-1)[len(piece.held) :].zero_()
+
+
+def mark_masters(engine: Any) -> None:
+    """Tell low-rank messages which whole rows of each weight a flat master holds."""
+    find = _at_stage_3 if engine.zero_optimization_stage() == 3 else _below_stage_3
+    for master, pieces in find(engine.optimizer):
+        mark_matrices(master, _whole_rows(pieces))
+
+
+def _whole_rows(pieces: list[_Piece]) -> Iterator[Matrix]:
+    for weight, held, start in (each for each in pieces if each.held):
+        _, width = sides_of(getattr(weight, "ds_shape", weight.shape))
+        rows = range(math.ceil(held.start / width), held.stop // width)
+        if rows:
+            yield Matrix(start + rows.start * width - held.start, len(rows), width)
+
+
+def stored_values(engine: Any) -> dict[Tensor, list[Tensor]]:
+    """Return views of this rank's part of each weight, for the check that workers are identical.
+
+    Master weights count too, because half precision hides their low bits. Padding does not count,
+    because ZeRO never clears it.
+    """
+    zero = engine.optimizer
+    stage = engine.zero_optimization_stage()
+    found: dict[Tensor, list[Tensor]] = {}
+    if stage == 3:
+        for master, pieces in _at_stage_3(zero):
+            for each in pieces:
+                shard = each.weight.ds_tensor.detach()[: len(each.held)]
+                found[each.weight] = [shard, master.detach()[each.in_master]]
+    elif stage:
+        for weight in (each for group in zero.bit16_groups for each in group):
+            mapping = getattr(weight, "_hp_mapping", None)
+            found[weight] = [weight] if mapping is None else [weight, mapping.hp_fragment]
+    else:
+        for weights, group in zip(
+            getattr(zero, "fp16_groups", ()), zero.param_groups, strict=False
+        ):
+            found |= {
+                p: [p, master] for p, master in with_masters(weights, group["params"]).items()
+            }
+    return found
