@@ -132,3 +132,8 @@ def _arguments(frame: FrameType) -> list[Any]:
 def after_import(name: str, callback: Callable[[Any], None]) -> None:
     """Call ``callback(module)`` now if the module is imported, and otherwise when it is."""
     wrapt.register_post_import_hook(callback, name)
+
+
+def wrap_after_import(module: str, path: str, around: Callable[..., Any]) -> None:
+    """Apply :func:`wrap` to a module's ``"function"`` or ``"Class.method"`` once it is imported."""
+    after_import(module, lambda found: wrap(*wrapt.resolve_path(found, path)[:2], around))

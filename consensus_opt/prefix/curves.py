@@ -4,27 +4,22 @@ from __future__ import annotations
 
 from typing import Any
 
-from consensus_opt.patching import after_import, wrap
+from consensus_opt.patching import wrap_after_import
 from consensus_opt.rounds.monitoring.curves import latest_curves
-
-_CONNECTOR = "trainer.connectors.logger_connector.logger_connector"
 
 
 def install() -> None:
     """Patch the frameworks, now or when they are imported."""
-    after_import("transformers.trainer", lambda module: wrap(module.Trainer, "log", _log))
+    wrap_after_import("transformers.trainer", "Trainer.log", _log)
     for package in "lightning.pytorch", "pytorch_lightning":
-        after_import(f"{package}.{_CONNECTOR}", _patch_connector)
+        module = f"{package}.trainer.connectors.logger_connector.logger_connector"
+        wrap_after_import(module, "_LoggerConnector.update_train_step_metrics", _log_step)
 
 
 def _log(original: Any, trainer: Any, /, logs: dict[str, float], *args: Any, **kwargs: Any) -> Any:
     if "loss" in logs or "train_loss" in logs:
         logs.update(latest_curves())
     return original(trainer, logs, *args, **kwargs)
-
-
-def _patch_connector(module: Any) -> None:
-    wrap(module._LoggerConnector, "update_train_step_metrics", _log_step)
 
 
 def _log_step(original: Any, connector: Any) -> None:

@@ -11,17 +11,14 @@ from typing import Any
 from torch.optim import Optimizer
 
 from consensus_opt.optimizer import KEY
-from consensus_opt.patching import after_import, wrap
+from consensus_opt.patching import wrap_after_import
 
 
 def install() -> None:
     """Patch the default planners, also in a process that only writes for ``async_save``."""
-    after_import("torch.distributed.checkpoint.default_planner", _patch_planners)
-
-
-def _patch_planners(module: Any) -> None:
-    wrap(module, "dedup_save_plans", _save_worker_0)
-    wrap(module, "create_default_local_load_plan", _load_clock_if_saved)
+    planners = "torch.distributed.checkpoint.default_planner"
+    wrap_after_import(planners, "dedup_save_plans", _save_worker_0)
+    wrap_after_import(planners, "create_default_local_load_plan", _load_clock_if_saved)
 
 
 def _save_worker_0(original: Any, all_plans: Any, *_: Any, **__: Any) -> Any:

@@ -6,38 +6,27 @@ They know the length of training, and bring all ranks to each evaluation and to 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from consensus_opt.patching import after_import, wrap
+from consensus_opt.patching import wrap_after_import
 from consensus_opt.prefix.job import PrefixedJob
 
 
 def install(job: PrefixedJob) -> None:
     """Patch the frameworks, now or when they are imported."""
-    after_import("transformers.trainer_callback", partial(_patch_callbacks, job))
-    after_import("transformers.trainer", partial(_patch_trainer, job))
+
+    def patch(module: str, path: str, around: Callable[..., Any]) -> None:
+        wrap_after_import(module, path, partial(around, job))
+
+    patch("transformers.trainer_callback", "CallbackHandler.on_train_begin", _from_trainer)
+    patch("transformers.trainer_callback", "CallbackHandler.on_train_end", _end_loop)
+    patch("transformers.trainer", "Trainer.evaluation_loop", _evaluate)
     for package in "lightning.pytorch", "pytorch_lightning":
-        after_import(f"{package}.strategies.strategy", partial(_patch_strategy, job))
-        after_import(f"{package}.loops.fit_loop", partial(_patch_fit_loop, job))
-
-
-def _patch_callbacks(job: PrefixedJob, module: Any) -> None:
-    wrap(module.CallbackHandler, "on_train_begin", partial(_from_trainer, job))
-    wrap(module.CallbackHandler, "on_train_end", partial(_end_loop, job))
-
-
-def _patch_trainer(job: PrefixedJob, module: Any) -> None:
-    wrap(module.Trainer, "evaluation_loop", partial(_evaluate, job))
-
-
-def _patch_strategy(job: PrefixedJob, module: Any) -> None:
-    wrap(module.Strategy, "on_train_start", partial(_from_lightning, job))
-    wrap(module.Strategy, "on_validation_start", partial(_validate, job))
-
-
-def _patch_fit_loop(job: PrefixedJob, module: Any) -> None:
-    wrap(module._FitLoop, "on_run_end", partial(_end_loop, job))  # it precedes the callbacks
+        patch(f"{package}.strategies.strategy", "Strategy.on_train_start", _from_lightning)
+        patch(f"{package}.strategies.strategy", "Strategy.on_validation_start", _validate)
+        patch(f"{package}.loops.fit_loop", "_FitLoop.on_run_end", _end_loop)  # before the callbacks
 
 
 def _from_trainer(

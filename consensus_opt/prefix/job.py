@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import json
 import math
-import sys
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from itertools import groupby
-from multiprocessing.util import Finalize
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -49,10 +47,6 @@ LACKS_COMMAND = (
     "install the package at the same path on all nodes"
 )
 _POLL_SECONDS = 0.05
-_NO_OPTIMIZER = (
-    "because no torch.optim.Optimizer updates the parameters of DistributedDataParallel, which "
-    "goes on averaging gradients; leave --method out, so that these are quantized"
-)
 
 
 class _Description(NamedTuple):
@@ -133,18 +127,6 @@ class PrefixedJob:
         UNDER_PREFIX.clear()
         if self.options.has_local_steps:
             say_on_rank_0("DeepSpeed's configuration names a method, which wins over --method.")
-
-    def await_optimizer(self) -> None:
-        """Note that a DDP averages gradients; if no optimizer takes over, say so at exit."""
-        if not (self.is_handled or self.awaits_optimizer):
-            self.awaits_optimizer = True
-            if place().rank == 0:
-                Finalize(None, self.report_missing_optimizer, exitpriority=0)
-
-    def report_missing_optimizer(self) -> None:
-        """Stop waiting for the optimizer of a DDP."""
-        if not self.is_handled and not hasattr(sys, "last_value"):  # which a crash has set
-            self.step_aside(_NO_OPTIMIZER)
 
     def follow(
         self,
@@ -239,6 +221,10 @@ class PrefixedJob:
             # Unlike set(), compare_set() returns only when the store has the value.
             store.compare_set(_key(dist.get_rank()), "", self.describe_rank())
             return store
+
+    def have_all_announced(self) -> bool:
+        """Tell whether all ranks are known by now to have been started with the command."""
+        return bool(self.announce_rank().check([*map(_key, range(dist.get_world_size()))]))
 
     def agree_on_replica_size(self, have_met: bool) -> ReplicaSize:
         """Wait for all ranks in the store, compare their options, and return the replica size.

@@ -36,7 +36,7 @@ class Options:
 
     @classmethod
     def parse(cls, text: str) -> Options:
-        """Read the variable, whose commas ``deepspeed_env_file.py`` may have made plus signs."""
+        """Read the variable, whose commas ``deepspeed/env_file.py`` may have made plus signs."""
         values = dict(option.split("=", 1) for option in re.split("[,+]", text))
         records = _decoded(values.pop("records", ""))
         method = quantized_gradients()

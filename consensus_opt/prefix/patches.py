@@ -22,9 +22,7 @@ from consensus_opt.optimizer.connection import Connection
 from consensus_opt.prefix import (
     curves,
     ddp,
-    ddp_optimizer,
     deepspeed,
-    deepspeed_env_file,
     distributed_checkpoint,
     frameworks,
     fsdp,
@@ -32,6 +30,8 @@ from consensus_opt.prefix import (
     horovod,
     script_calls,
 )
+from consensus_opt.prefix.ddp.optimizer import adopt
+from consensus_opt.prefix.deepspeed import env_file
 from consensus_opt.prefix.guarantees.norms import NORMS
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.notices import place
@@ -51,47 +51,57 @@ _UNKNOWN = (
 
 
 @cache
-def start(options: str, earlier: PrefixedJob | None = None) -> PrefixedJob:
-    """Patch the libraries, once; ``options`` are as in ``"replica-size=auto"``.
+def start(options: str) -> PrefixedJob:
+    """Follow the command's options, which are as in ``"replica-size=auto"``."""
+    return switch_on(Options.parse(options))
 
-    ``verify`` goes from quantized gradients to local steps in one process. It passes the job of its
-    ``earlier`` call, whose patches then follow the new options.
-    """
-    job = earlier or PrefixedJob(Options.parse(options))
-    if earlier is not None:
-        job.configure(Options.parse(options))
+
+def switch_on(options: Options) -> PrefixedJob:
+    """Install the patches that these options need; those of an earlier call follow them too."""
+    job = _job_of_process()
+    job.configure(options)
     if not Connection.is_in_use:
         UNDER_PREFIX.set()
-    if job.options.to_plain:
-        from consensus_opt.prefix import deepspeed_to_plain
+    if options.to_plain:
+        from consensus_opt.prefix.deepspeed import to_plain
 
-        deepspeed_to_plain.install()
-        deepspeed_env_file.install()
+        to_plain.install()
+        env_file.install()
         return job
-    adopters = _patch_engines(job)
-    if job.options.has_local_steps:
-        job.script.install()
-        NORMS.install()
-        frameworks.install(job)
-        distributed_checkpoint.install()
-        hidden_optimizer.install(job, adopters)
+    _patch_engines(job)
+    if options.has_local_steps:
+        _patch_for_local_steps(job)
     return job
 
 
 @cache
+def _job_of_process() -> PrefixedJob:
+    return PrefixedJob(Options.parse("replica-size=auto"))
+
+
+@cache
+def _patch_for_local_steps(job: PrefixedJob) -> None:
+    job.script.install()
+    NORMS.install()
+    frameworks.install(job)
+    distributed_checkpoint.install()
+    hidden_optimizer.install(job, _patch_engines(job))
+
+
+@cache
 def _patch_engines(job: PrefixedJob) -> list[hidden_optimizer.Adopter]:
-    """Install the patches that all methods need."""
+    """Install the patches that all methods need, and return what adopts an optimizer."""
     script_calls.install()  # first, so that it sees only what the other patches let through
     curves.install()
     wrappers = ddp.install(job)
     sharded = fsdp.install(job)
     horovod.install(job)
     deepspeed.install(job)
-    deepspeed_env_file.install()
+    env_file.install()
     if configured_address():
         register_optimizer_step_pre_hook(_refuse_elastic_job)
     register_optimizer_step_post_hook(partial(_report_unhandled, job, set()))
-    return [partial(ddp_optimizer.adopt, job, wrappers), sharded.adopt_local]
+    return [partial(adopt, job, wrappers), sharded.adopt_local]
 
 
 def _refuse_elastic_job(*_: Any) -> None:

@@ -71,8 +71,8 @@ def _try_command(job: VerifyJob, uses_horovod: bool) -> tuple[str, str]:
 @contextmanager
 def as_under_run(job: VerifyJob, has_method: bool = False) -> Iterator[None]:
     """Patch the libraries for the rest of this process; a method needs ``check_command`` first."""
-    quantizing = patches.start(f"replica-size={job.replica_size}")
+    patches.start(f"replica-size={job.replica_size}")
     if has_method:
-        patches.start(job.connections["options"], quantizing)
+        patches.start(job.connections["options"])
     with patched(Connection, is_in_use=False):  # the patches would yield to the earlier rows
         yield

@@ -14,7 +14,8 @@ from torch import Tensor, nn
 
 from consensus_opt import controlled_streaming
 from consensus_opt.patching import instances, patched
-from consensus_opt.prefix import deepspeed_norm, notices
+from consensus_opt.prefix import notices
+from consensus_opt.prefix.deepspeed import norm as deepspeed_norm
 from consensus_opt.prefix.job import PrefixedJob
 from tests.prefix.applications import FOLDER, ZERO, case, connect, weights
 from tests.prefix.auto_applications import Scaled, gathered, loss_of, network, stepping

@@ -12,8 +12,7 @@ from torch import nn
 
 from consensus_opt import controlled_streaming, dppf, quantized_gradients
 from consensus_opt.integrations.deepspeed.checkpoints.identical_files import link_to_worker_0
-from consensus_opt.integrations.deepspeed.memory import Memory, TrainingState
-from consensus_opt.prefix.deepspeed_memory import choose
+from consensus_opt.prefix.deepspeed.memory import Memory, TrainingState, choose
 
 NAME = "mp_rank_00_model_states.pt"
 

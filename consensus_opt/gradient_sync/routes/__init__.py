@@ -7,7 +7,7 @@ DDP, Trainer, Accelerate and Lightning   ``gradient_sync/routes/ddp.py``
 Horovod and MPI                          ``gradient_sync/routes/hooks.py``
 FSDP2                                    ``integrations/fsdp_gradients.py``
 DeepSpeed                                ``integrations/deepspeed/route.py``
-DDP under ``consensus-opt run``          ``prefix/ddp_optimizer.py``
+DDP under ``consensus-opt run``          ``prefix/ddp/optimizer.py``
 =======================================  ==============================================
 """
 

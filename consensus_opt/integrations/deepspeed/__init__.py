@@ -36,6 +36,8 @@ _ATTRIBUTE = "_consensus_opt"
 
 
 def __getattr__(name: str) -> Any:
+    if name.startswith("_") and not name.startswith("__"):  # a probe must not import DeepSpeed
+        raise AttributeError(name)
     return getattr(importlib.import_module("deepspeed"), name)
 
 

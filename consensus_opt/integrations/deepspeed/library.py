@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import os
 import re
 from collections.abc import Mapping
 from typing import Any
@@ -44,15 +43,6 @@ def init_distributed(arguments: Mapping[str, Any]) -> None:
     names = ("distributed_port", "dist_init_required")
     options = {name: arguments[name] for name in names if name in arguments}
     deepspeed.init_distributed(dist_backend=backend, **options)
-
-
-def select_device(arguments: Mapping[str, Any]) -> None:
-    """Select the GPU that the engine will take, so that collective calls can precede it."""
-    index = getattr(arguments.get("args"), "device_rank", None)
-    if index is None:
-        index = int(os.environ.get("LOCAL_RANK", os.environ.get("OMPI_COMM_WORLD_LOCAL_RANK", -1)))
-    if index >= 0:
-        import_deepspeed().get_accelerator().set_device(index)
 
 
 def device_of_messages() -> str:

@@ -105,10 +105,7 @@ def stored_values(engine: Any) -> dict[Tensor, list[Tensor]]:
             mapping = getattr(weight, "_hp_mapping", None)
             found[weight] = [weight] if mapping is None else [weight, mapping.hp_fragment]
     else:
-        for weights, group in zip(
-            getattr(zero, "fp16_groups", ()), zero.param_groups, strict=False
-        ):
-            found |= {
-                p: [p, master] for p, master in with_masters(weights, group["params"]).items()
-            }
+        for number, weights in enumerate(getattr(zero, "fp16_groups", ())):
+            pairs = with_masters(weights, zero.param_groups[number]["params"])
+            found |= {weight: [weight, master] for weight, master in pairs.items()}
     return found

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from consensus_opt.integrations.deepspeed import consensus_of, initialize, mean_state_dict
 from consensus_opt.integrations.deepspeed.checkpoints import conversion
-from consensus_opt.prefix import deepspeed_to_plain
+from consensus_opt.prefix.deepspeed import to_plain as deepspeed_to_plain
 from tests.engines.deepspeed.rank import config, loss_of, make, rank, train, weights
 from tests.engines.deepspeed.scripts import flat
 from tests.support.disks import DAMAGES, MOUNTS, contents_of, damaged, full_disk, hidden_in, mount

@@ -23,30 +23,6 @@ from consensus_opt.methods.recipes import quantized_gradients
 from consensus_opt.transports.tensors import can_be_averaged
 
 
-class Construction:
-    """A DDP whose constructor runs; ``store`` reaches all ranks of the job."""
-
-    def __init__(self, ddp: Any, store: Any) -> None:
-        self._ddp = ddp
-        self._store = store
-        store.compare_set(_key(dist.get_rank()), "", "1")  # unlike set(), it waits for the store
-
-    def to_broadcast(self, tensors: Sequence[Tensor], group: Any) -> Sequence[Tensor]:
-        """Return those of these tensors that some rank of the job lacks; collective.
-
-        A rank that was started without the command would not compare them. DDP has just compared
-        the ranks' shapes, so by now all see the same keys, unless it delays some all-reduces.
-        """
-        keys = [_key(rank) for rank in range(group.size())]
-        if getattr(self._ddp, "_delay_all_reduce_params", None) or not self._store.check(keys):
-            return tensors
-        return unequal(tensors, group)
-
-
-def _key(rank: int) -> str:
-    return f"ddp/{rank}"
-
-
 def unequal(tensors: Sequence[Tensor], group: Any, device: Any = None) -> list[Tensor]:
     """Return the tensors that may differ between the ranks of a group; collective."""
     compared = [each for each in tensors if _can_be_compared(each)]

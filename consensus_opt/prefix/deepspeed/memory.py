@@ -1,13 +1,21 @@
-"""Estimates the training state that ZeRO and a method keep for each rank, and the room for it.
+"""Chooses workers whose ZeRO shards fit into memory, and says what that does to each rank.
 
-Activations and temporary buffers are left out, so a job whose estimate is too large cannot run.
+The estimate covers one engine's weights, gradients and optimizer, and the method's buffers, but
+no activations. It has to fit the smallest GPU. An offloaded optimizer, or a job on CPUs, has to fit
+the main memory that the ranks of a node share. If only a worker of all ranks fits, the job trains
+as without the prefix.
 """
 
 from __future__ import annotations
 
+import math
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
+
+import torch.distributed as dist
+from quantiphy import Quantity
 
 from consensus_opt.backends.main_memory import main_memory
 from consensus_opt.backends.stores import machine
@@ -15,8 +23,10 @@ from consensus_opt.integrations.autopatch.block import at
 from consensus_opt.integrations.deepspeed import config as configuration
 from consensus_opt.integrations.deepspeed.library import all_gather, import_deepspeed
 from consensus_opt.methods import Method
+from consensus_opt.prefix.options import Options
 
 _FP32_BYTES = 4
+_PLACES = ("per GPU", "of main memory per rank")
 
 
 class Memory(NamedTuple):
@@ -79,7 +89,7 @@ class TrainingState:
         return memory if has_gpu else Memory(gpu=0, host=memory.gpu + memory.host)
 
 
-def method_copies(method: Method, workers: int) -> float:
+def _method_copies(method: Method, workers: int) -> float:
     """Return how many fp32 copies of the model a method keeps; docs/results.md measures them."""
     if method.keeps_workers_identical:
         return 1 + 1 / workers if workers > 2 else 1
@@ -91,17 +101,14 @@ def method_copies(method: Method, workers: int) -> float:
     return copies + (2 if method.overlap or method.delay else 0)
 
 
-def smallest_room() -> Memory:
+def _smallest_room() -> Memory:
     """Return the least memory that any rank has; collective. A node's ranks share its memory."""
     accelerator = import_deepspeed().get_accelerator()
     machines = all_gather(machine())
-    gpu = 0 if accelerator.device_name() == "cpu" else _gpu_memory(accelerator)
+    has_gpu = accelerator.device_name() != "cpu"
+    gpu = int(accelerator.total_memory(accelerator.current_device())) if has_gpu else 0
     rooms = all_gather(Memory(gpu, host=main_memory().total / machines.count(machine())), Memory)
     return Memory(gpu=min(each.gpu for each in rooms), host=min(each.host for each in rooms))
-
-
-def _gpu_memory(accelerator: Any) -> int:
-    return int(accelerator.total_memory(accelerator.current_device()))
 
 
 def _size(parameter: Any) -> int:
@@ -123,3 +130,88 @@ def _moments(optimizer: Any, config: Mapping[str, Any]) -> float:
     tensors += bool(settings.get("amsgrad"))
     is_8_bit = "8bit" in name or getattr(getattr(optimizer, "args", None), "optim_bits", 32) == 8
     return tensors / 4 if is_8_bit else tensors
+
+
+class Workers(NamedTuple):
+    """The number of ranks in each worker, and the sentences for the start line."""
+
+    size: int
+    note: str = ""
+
+
+def choose_workers(
+    options: Options, arguments: dict[str, Any], config: dict[str, Any], size: int
+) -> Workers:
+    """Enlarge the default workers until they hold the model, or raise ValueError; collective."""
+    world = dist.get_world_size()
+    is_given = options.replica_size is not None
+    if not is_given:
+        size = math.lcm(size, configuration.expert_ranks(arguments["model"]))
+        if size >= world:
+            raise ValueError(
+                f"a worker holds all experts, which takes all {world} ranks; use a smaller ep_size"
+            )
+    if size == world or not configuration.zero_stage(config):
+        return Workers(size)
+    _select_device(arguments)
+    own = TrainingState.of(arguments["model"], arguments.get("optimizer"), config)
+    states = all_gather(own, TrainingState)
+    room = _smallest_room()
+    return choose(states[0], room, options.method, world, size, is_given)
+
+
+def _select_device(arguments: Mapping[str, Any]) -> None:
+    """Select the GPU that the engine will take, so that collective calls can precede it."""
+    index = getattr(arguments.get("args"), "device_rank", None)
+    if index is None:
+        index = int(os.environ.get("LOCAL_RANK", os.environ.get("OMPI_COMM_WORLD_LOCAL_RANK", -1)))
+    if index >= 0:
+        import_deepspeed().get_accelerator().set_device(index)
+
+
+def choose(
+    state: TrainingState, room: Memory, method: Method, world: int, size: int, is_given: bool
+) -> Workers:
+    """Keep a size that fits or that the user has given; else take its smallest multiple that fits.
+
+    Raises:
+        ValueError: If the state fits with no size that leaves at least two workers.
+    """
+    has_gpu = room.gpu > 0
+    sizes = [each for each in range(size, world, size) if world % each == 0]
+    needs = {n: state.per_rank(n, _method_copies(method, world // n), has_gpu) for n in sizes}
+    fitting = [each for each in sizes if needs[each].fits(room)]
+    plain = state.per_rank(world, 0, has_gpu)
+    available = _text(room if plain.host else room._replace(host=0))
+    if not fitting and not is_given:
+        raise ValueError(
+            f"even the largest workers would need {_text(needs[sizes[-1]])} for the training "
+            f"state, and there is {available}, so ZeRO keeps sharding over all {world} ranks, with "
+            f"{_text(plain)}; to try it regardless, write --replica-size {sizes[-1]}"
+        )
+    chosen = size if is_given else fitting[0]
+    note = (
+        f"ZeRO shards over {chosen} instead of {world} ranks, so the training state goes "
+        f"{_change(plain, needs[chosen])}, without activations. There is {available}"
+    )
+    if chosen != size:
+        note += f", which is too little for workers of fewer than {chosen} ranks"
+    elif chosen not in fitting:
+        note += ", which is too little"
+    return Workers(chosen, f"{note}. A larger --replica-size needs less.")
+
+
+def _text(memory: Memory) -> str:
+    parts = zip(memory, _PLACES, strict=True)
+    return " and ".join(f"{_bytes(size)} {place}" for size, place in parts if size)
+
+
+def _change(before: Memory, after: Memory) -> str:
+    parts = zip(before, after, _PLACES, strict=True)
+    return " and ".join(
+        f"from about {_bytes(old)} to {_bytes(new)} {place}" for old, new, place in parts if new
+    )
+
+
+def _bytes(size: float) -> str:
+    return Quantity(size, "B").render(prec=2)

@@ -2,7 +2,7 @@
 
 The patches are on the classes behind ``fully_shard``, because a script has usually imported that
 function before they start. A model stays plain HSDP until a hidden optimizer steps its parameters
-(``fsdp_optimizer.py``). So a script that we cannot take over never trains without averaging.
+(``optimizer.py``). So a script that we cannot take over never trains without averaging.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt.backends import process_groups
 from consensus_opt.optimizer.connection import Connection
-from consensus_opt.patching import after_import, wrap
-from consensus_opt.prefix.fsdp_frozen import FrozenGroups
+from consensus_opt.patching import wrap, wrap_after_import
+from consensus_opt.prefix.fsdp.frozen import FrozenGroups
 from consensus_opt.prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.notices import say_on_rank_0
@@ -37,7 +37,7 @@ _PACKAGE = "torch.distributed.fsdp._fully_shard"
 def install(job: PrefixedJob) -> ShardedModels:
     """Wait for the first ``fully_shard``, which installs the other patches of FSDP2."""
     models = ShardedModels(job)
-    after_import(f"{_PACKAGE}._fsdp_state", lambda state: wrap(state.FSDPState, "init", models.add))
+    wrap_after_import(f"{_PACKAGE}._fsdp_state", "FSDPState.init", models.add)
     return models
 
 
@@ -152,7 +152,7 @@ class ShardedModels:
 
     def _start_group(self, original: Any, group: Any) -> None:
         """Precede the first forward pass. A script without replicas need not seed ranks alike."""
-        from consensus_opt.prefix.fsdp_optimizer import copy_first_replica
+        from consensus_opt.prefix.fsdp.optimizer import copy_first_replica
 
         original(group)
         if group in self._may_differ:
@@ -180,11 +180,11 @@ class ShardedModels:
         if not self._modules or optimizer in self._decided:
             return None
         # That module imports FSDP, which most jobs do not need.
-        from consensus_opt.prefix import fsdp_optimizer
+        from consensus_opt.prefix.fsdp.optimizer import adopt
 
         self._decided[optimizer] = None
         self._frozen.prepare_step(optimizer)
-        return fsdp_optimizer.adopt(self, optimizer)
+        return adopt(self, optimizer)
 
     def _reduce(self, names: Signature, original: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Precede the reduction of a group's gradients."""

@@ -24,7 +24,7 @@ from consensus_opt.backends.ddp_hook import HOOKS, DDPHook, find_hook
 from consensus_opt.gradient_sync.hook import connected_state, quantized_hook
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import patched, wrap
-from consensus_opt.prefix.ddp_start import Construction, FirstGradients
+from consensus_opt.prefix.ddp.start import FirstGradients, unequal
 from consensus_opt.prefix.guarantees.obstacles import UNAVERAGED, UnaveragedParameters
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.options import Options
@@ -153,7 +153,7 @@ class PrefixedHook(DDPHook):
             job.step_aside(self._own_hook())
             return self._requested
         if job.options.has_local_steps:  # until a hidden optimizer routes the DDP
-            job.await_optimizer()
+            job.awaits_optimizer = True
             self._chosen_for = job.options
             auto = job.options.method.auto
             if not (job.options.method.follows_link or auto):
@@ -182,7 +182,7 @@ class Wrappers:
         self.job = job
         self.constructions = 0
         self.parameters: Any = WeakIdKeyDictionary()
-        self._construction: Construction | None = None
+        self._constructed: DDP | None = None  # while its constructor runs
 
     def holding(self, parameters: Sequence[Tensor]) -> list[PrefixedHook]:
         """Return the hooks of the DDPs that average some of these parameters' gradients."""
@@ -198,10 +198,9 @@ class Wrappers:
         self, original: Callable[..., None], ddp: Any, /, *args: Any, **kwargs: Any
     ) -> None:
         """Construct or unpickle a DDP, and give it our hook if it spans the whole job."""
-        construction = (
-            Construction(ddp, self.job.announce_rank()) if dist.is_initialized() else None
-        )
-        with patched(self, _construction=construction):
+        if dist.is_initialized():
+            self.job.announce_rank()
+        with patched(self, _constructed=ddp):
             original(ddp, *args, **kwargs)
         ranks = ddp.process_group.size()
         if ranks < dist.get_world_size():
@@ -235,9 +234,15 @@ class Wrappers:
         hook.request(None if is_builtin else _CommHook(*arguments))
 
     def broadcast(self, original: Any, group: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
-        """Leave out of the constructor's broadcast what all ranks have already."""
-        if group.size() != dist.get_world_size():
+        """Leave out of the constructor's broadcast what all ranks have already.
+
+        A rank that was started without the command would not compare its tensors. DDP has just
+        compared the shapes, so by now all ranks see the same announcements, unless it delays some
+        all-reduces.
+        """
+        ddp = self._constructed
+        if ddp is None or group.size() != dist.get_world_size():
             return original(group, tensors, *args, **kwargs)
-        if self._construction is not None:
-            tensors = self._construction.to_broadcast(tensors, group)
+        if not getattr(ddp, "_delay_all_reduce_params", None) and self.job.have_all_announced():
+            tensors = unequal(tensors, group)
         return original(group, tensors, *args, **kwargs) if tensors else None

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from consensus_opt.patching import after_import
 
-_SITE = os.fsencode(Path(__file__).absolute().with_name("site"))
+_SITE = os.fsencode(Path(__file__).absolute().parents[1] / "site")
 
 
 def install() -> None:

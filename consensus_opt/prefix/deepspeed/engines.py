@@ -1,32 +1,24 @@
-"""``consensus-opt run`` under DeepSpeed: ``deepspeed.initialize`` gets a ``"consensus"`` block.
-
-A configuration that has the block already keeps it. The adapter is imported only when the script
-creates an engine.
-"""
+"""Creates a script's engine with a ``"consensus"`` block, unless its configuration has one."""
 
 from __future__ import annotations
 
-import math
 import sys
 from collections.abc import Callable
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch.distributed as dist
 
 from consensus_opt.backends.replica_size import ranks_per_worker
 from consensus_opt.integrations.autopatch import block
-from consensus_opt.integrations.autopatch import deepspeed as autopatch
+from consensus_opt.integrations.deepspeed import config as configuration
+from consensus_opt.integrations.deepspeed import consensus_of, start
+from consensus_opt.integrations.deepspeed.library import check_version, init_distributed
 from consensus_opt.methods import Method
-from consensus_opt.patching import after_import, wrap
-from consensus_opt.prefix.deepspeed_norm import EngineNorm
-from consensus_opt.prefix.deepspeed_weights import register_load_hook, supervise_engine, weights_of
-from consensus_opt.prefix.guarantees.obstacles import READS_MASTERS
+from consensus_opt.prefix.deepspeed.memory import choose_workers
+from consensus_opt.prefix.deepspeed.norm import EngineNorm
+from consensus_opt.prefix.deepspeed.weights import register_load_hook, supervise_engine, weights_of
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.notices import say_on_rank_0
-
-if TYPE_CHECKING:
-    from consensus_opt.prefix.deepspeed_memory import Workers
 
 _SAVES_MEAN = "The workers' models differ. Trainer evaluates and exports their mean."
 _SAVES_OWN = (
@@ -37,28 +29,11 @@ _SAVES_OWN = (
 )
 
 
-def install(job: PrefixedJob) -> None:
-    """Handle the calls of ``deepspeed.initialize``, which importing the package has wrapped."""
-    autopatch.handler = partial(_initialize, job)
-    reads = partial(_read_masters, job)
-    after_import("deepspeed.utils", lambda utils: wrap(utils, "safe_get_full_fp32_param", reads))
-
-
-def _read_masters(job: PrefixedJob, original: Any, param: Any) -> Any:
-    """The common model takes the place of the model's weights, and not of their masters."""
-    for each in list(job.script.common_models):
-        each.obstacle = READS_MASTERS
-    return original(param)
-
-
-def _initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
+def initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
     """Create an engine; collective. ``plain`` passes the script's call to DeepSpeed unchanged."""
-    from consensus_opt.integrations.deepspeed import consensus_of, start
-    from consensus_opt.integrations.deepspeed.library import init_distributed
-
     config = block.read_config(arguments)
-    has_block = block.is_given(arguments)
-    if has_block and block.is_disabled(config):
+    has_block = config.get(block.BLOCK) is not None
+    if block.is_disabled(config):
         job.step_aside('under DeepSpeed, because the block says "enabled": false')
     trains = arguments.get("optimizer") is not None or block.at(config, "optimizer.type")
     if not trains or block.is_disabled(config):
@@ -74,7 +49,7 @@ def _initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[],
     size = ranks_per_worker(replica_size, dist.get_world_size())
     try:
         _check(arguments, config, job.options.method)
-        workers = _workers(job, arguments, config, size)
+        workers = choose_workers(job.options, arguments, config, size)
     except (ImportError, ValueError) as error:
         job.step_aside(f"under DeepSpeed: {error}")
         return plain()
@@ -83,10 +58,10 @@ def _initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[],
     job.is_handled = True
     with block.only_config(arguments):
         result = start(arguments | {"config": config}, _is_scripts_own=False)
-    optimizer = consensus_of(result[0])
+    engine = result[0]
+    optimizer = consensus_of(engine)
     log = optimizer.workers.monitor.log
     log.start_note = f"{workers.note} {log.start_note}".strip()
-    engine = result[0]
     if job.options.has_local_steps:
         EngineNorm(engine, optimizer)
     job.follow(
@@ -98,36 +73,8 @@ def _initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[],
     return result
 
 
-def _workers(
-    job: PrefixedJob, arguments: dict[str, Any], config: dict[str, Any], size: int
-) -> Workers:
-    """Enlarge the default workers until they hold the model, or raise ValueError; collective."""
-    from consensus_opt.integrations.deepspeed import config as configuration
-    from consensus_opt.integrations.deepspeed import library
-    from consensus_opt.integrations.deepspeed.memory import TrainingState, smallest_room
-    from consensus_opt.prefix.deepspeed_memory import Workers, choose
-
-    world = dist.get_world_size()
-    is_given = job.options.replica_size is not None
-    if not is_given:
-        size = math.lcm(size, configuration.expert_ranks(arguments["model"]))
-        if size >= world:
-            raise ValueError(
-                f"a worker holds all experts, which takes all {world} ranks; use a smaller ep_size"
-            )
-    if size == world or not configuration.zero_stage(config):
-        return Workers(size)
-    library.select_device(arguments)
-    own = TrainingState.of(arguments["model"], arguments.get("optimizer"), config)
-    states = library.all_gather(own, TrainingState)
-    room = smallest_room()
-    return choose(states[0], room, job.options.method, world, size, is_given)
-
-
 def _start_with_scripts_block(job: PrefixedJob, arguments: dict[str, Any]) -> Any:
     """Create the engine. If its workers will differ, say which model the application exports."""
-    from consensus_opt.integrations.deepspeed import consensus_of, start
-
     result = start(arguments)
     optimizer = consensus_of(result[0])
     is_trainer = "consensus_opt.integrations.huggingface" in sys.modules
@@ -141,9 +88,6 @@ def _start_with_scripts_block(job: PrefixedJob, arguments: dict[str, Any]) -> An
 
 def _check(arguments: dict[str, Any], config: dict[str, Any], method: Method) -> None:
     """Raise what the adapter would raise for this method, without creating an engine."""
-    from consensus_opt.integrations.deepspeed import config as configuration
-    from consensus_opt.integrations.deepspeed.library import check_version
-
     check_version()
     block.consensus({block.BLOCK: {"method": method}})
     configuration.check_model(*map(arguments.get, ("model", "mpu", "mesh_param")))

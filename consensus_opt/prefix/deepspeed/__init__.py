@@ -1,0 +1,32 @@
+"""``consensus-opt run`` under DeepSpeed: takes over the calls of ``deepspeed.initialize``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from consensus_opt.integrations.autopatch import deepspeed as autopatch
+from consensus_opt.patching import wrap_after_import
+from consensus_opt.prefix.guarantees.obstacles import READS_MASTERS
+from consensus_opt.prefix.job import PrefixedJob
+
+
+def install(job: PrefixedJob) -> None:
+    """Handle the calls of that function, which importing the package has wrapped."""
+    autopatch.handler = partial(_initialize, job)
+    wrap_after_import("deepspeed.utils", "safe_get_full_fp32_param", partial(_read_masters, job))
+
+
+def _initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
+    """Import the adapter only now: a look at its module's attributes would import DeepSpeed."""
+    from consensus_opt.prefix.deepspeed.engines import initialize
+
+    return initialize(job, arguments, plain)
+
+
+def _read_masters(job: PrefixedJob, original: Any, param: Any) -> Any:
+    """The common model takes the place of the model's weights, and not of their masters."""
+    for each in list(job.script.common_models):
+        each.obstacle = READS_MASTERS
+    return original(param)
