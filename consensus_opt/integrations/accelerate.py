@@ -2,7 +2,8 @@
 
 It wraps optimizers in ConsensusOptimizer. With local steps, it wraps models in DDP only over the
 ranks of one worker, and with ``quantized_gradients()`` over all ranks. Under DeepSpeed, the
-DeepSpeed engine runs the method and saves the workers.
+DeepSpeed engine runs the method and saves the workers. Under FSDP2 it only switches on the patches
+of ``consensus-opt run``.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from consensus_opt.backends.replica_size import ranks_per_worker
 from consensus_opt.checkpoint.files import allowing_numpy, read
 from consensus_opt.integrations import worker_checkpoints
 from consensus_opt.integrations.autopatch.block import (
@@ -30,6 +32,7 @@ from consensus_opt.integrations.deepspeed import consensus_of
 from consensus_opt.integrations.from_json import MethodLike, as_method
 from consensus_opt.integrations.replicas import Replicas, averaged, no_sync
 from consensus_opt.methods import Method
+from consensus_opt.methods.description.calls import as_call
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.schedulers import scheduled_steps
 from consensus_opt.patching import importing, patched, require
@@ -66,7 +69,7 @@ class Accelerator(accelerate.Accelerator):
         **kwargs: Passed to ``accelerate.Accelerator``.
 
     Raises:
-        ValueError: If the configuration asks for FSDP or Megatron-LM.
+        ValueError: If the configuration asks for FSDP1 or Megatron-LM.
         TypeError: If there is no method.
     """
 
@@ -94,11 +97,10 @@ class Accelerator(accelerate.Accelerator):
         kind = other.distributed_type.value
         if config := deepspeed_config(other):
             require("accelerate", accelerate.Accelerator, "_prepare_deepspeed")
-        if kind not in (*REPLICATED, "DEEPSPEED"):
+        if kind not in (*REPLICATED, "DEEPSPEED") and not other.is_fsdp2:
             raise ValueError(
-                f"distributed_type is {kind}, and has to be DEEPSPEED or one of {REPLICATED}; "
-                "remove FSDP and Megatron-LM from the configuration, and shard a large model with "
-                "DeepSpeed's ZeRO stage 3"
+                f"distributed_type is {kind}, and has to be DEEPSPEED, FSDP in version 2, or one "
+                f"of {REPLICATED}; shard a large model with FSDP2 or DeepSpeed's ZeRO stage 3"
             )
         if method is None and config.get(BLOCK) is None:
             raise TypeError(
@@ -108,12 +110,16 @@ class Accelerator(accelerate.Accelerator):
         extend(other, Accelerator)
         other.method = None if method is None else as_method(method)
         other.consensus = dict(consensus or {})
-        other._replicas = Replicas({}) if config else Replicas(other.consensus, other.method)
+        is_sharded = config or other.is_fsdp2
+        other._replicas = Replicas({}) if is_sharded else Replicas(other.consensus, other.method)
+        if other.is_fsdp2:
+            _switch_on_prefix(other.method, other.consensus, other.num_processes)
 
     def prepare(self, *args: Any, device_placement: list[bool] | None = None) -> Any:
         """Prepare as Accelerate does, but average gradients only within a worker."""
         self._given_models = [each for each in args if isinstance(each, nn.Module)]
-        if self.device_placement and device_placement is None and not deepspeed_config(self):
+        is_sharded = deepspeed_config(self) or self.is_fsdp2
+        if self.device_placement and device_placement is None and not is_sharded:
             for model in self._given_models:  # before ConsensusOptimizer broadcasts the parameters
                 model.to(self.device)
         return super().prepare(*args, device_placement=device_placement)
@@ -122,6 +128,8 @@ class Accelerator(accelerate.Accelerator):
         self, model: nn.Module, device_placement: bool | None = None, evaluation_mode: bool = False
     ) -> Any:
         """Prepare a model; wrap it in DDP only if any ranks average their gradients."""
+        if self.is_fsdp2:
+            return super().prepare_model(model, device_placement, evaluation_mode)
         trains = not evaluation_mode and any(p.requires_grad for p in model.parameters())
         in_ddp = any(isinstance(m, nn.parallel.DistributedDataParallel) for m in model.modules())
         if not self._replicas.needs_ddp or in_ddp or not trains:
@@ -135,7 +143,7 @@ class Accelerator(accelerate.Accelerator):
 
     def prepare_optimizer(self, optimizer: Any, device_placement: bool | None = None) -> Any:
         """Wrap an optimizer in ConsensusOptimizer, then prepare that as Accelerate does."""
-        if isinstance(optimizer, AcceleratedOptimizer):
+        if isinstance(optimizer, AcceleratedOptimizer) or self.is_fsdp2:
             return super().prepare_optimizer(optimizer, device_placement)
         options = {"model": self._model_of(optimizer), **self.consensus}
         wrapped = self._replicas.wrap(optimizer, self.method, options)
@@ -247,17 +255,16 @@ class Accelerator(accelerate.Accelerator):
 
     def save_workers(self, folder: Any) -> None:
         """Save what the framework's files lack of each worker; collective if workers differ."""
-        if self._optimizers and not deepspeed_config(self):
+        if self.consensus_optimizers and not deepspeed_config(self):
             with self._local_models("save_state()"):
                 transport = self.consensus_optimizers[0].connect()
                 worker_checkpoints.save_all(folder, transport, self._stateful())
 
-    def load_workers(self, folder: Any, **options: Any) -> bool:
-        """Load this worker's file, and return whether there is one."""
-        if not self._optimizers or deepspeed_config(self):
-            return False
-        transport = self.consensus_optimizers[0].transport
-        return worker_checkpoints.load(folder, transport, self._stateful(), **options)
+    def load_workers(self, folder: Any, **options: Any) -> None:
+        """Load this worker's file, if there is one."""
+        if self.consensus_optimizers and not deepspeed_config(self):
+            transport = self.consensus_optimizers[0].transport
+            worker_checkpoints.load(folder, transport, self._stateful(), **options)
 
     @contextmanager
     def _local_models(self, call: str) -> Iterator[None]:
@@ -276,6 +283,24 @@ class Accelerator(accelerate.Accelerator):
         parts = {f"model {i}": model for i, model in enumerate(self._models)}
         parts |= {f"optimizer {i}": each for i, each in enumerate(self.consensus_optimizers)}
         return parts if self.scaler is None else {**parts, "scaler": self.scaler}
+
+
+def _switch_on_prefix(method: Method, consensus: Mapping[str, Any], ranks: int) -> None:
+    """Patch this process as ``consensus-opt run`` would with these options."""
+    from consensus_opt.prefix.options import Options
+    from consensus_opt.prefix.patches import switch_on
+
+    if others := sorted(consensus.keys() - {"replica_size", "total_steps"}):
+        raise ValueError(
+            f'consensus has {others}, and under FSDP2 takes only "replica_size" and "total_steps"; '
+            "leave the others out"
+        )
+    size = consensus.get("replica_size")
+    if size is not None:
+        size = ranks_per_worker(size, ranks, 'consensus={"replica_size": {}}')
+    steps = consensus.get("total_steps")
+    text = f"replica-size={size},method={as_call(method)},total-steps={steps}"
+    switch_on(Options(text, method, size, steps, records=None))
 
 
 class _Prepared(AcceleratedOptimizer):

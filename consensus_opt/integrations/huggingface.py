@@ -73,13 +73,18 @@ class ConsensusTrainer(Trainer):
         """Let Trainer create its Accelerator, then convert that to this package's subclass."""
         super().create_accelerator_and_postprocess()
         args = self.args
-        if args.use_cpu and not args.deepspeed and args.ddp_timeout != type(args).ddp_timeout:
+        if args.use_cpu and not self._is_sharded and args.ddp_timeout != type(args).ddp_timeout:
             self._consensus.setdefault("timeout", args.ddp_timeout)  # transformers drops it on CPUs
         Accelerator.adopt(self.accelerator, self._method, self._consensus)
 
+    @property
+    def _is_sharded(self) -> bool:
+        """Whether DeepSpeed or FSDP wraps and loads the model."""
+        return bool(self.is_deepspeed_enabled or self.is_fsdp_enabled)
+
     def _wrap_model(self, model: Any, training: bool = True, *args: Any, **kwargs: Any) -> Any:
         """Prepare a model that an earlier call left compiled or in DDP; Trainer would skip it."""
-        if training and model is not self.model and not self.is_deepspeed_enabled:
+        if training and model is not self.model and not self._is_sharded:
             model = self.accelerator.prepare_model(model)
         return super()._wrap_model(model, training, *args, **kwargs)
 
@@ -125,7 +130,7 @@ class ConsensusTrainer(Trainer):
     def _load_best_model(self) -> None:
         """Load the best mean. DeepSpeed loads each worker, and ``on_train_end`` averages them."""
         super()._load_best_model()
-        if not self.is_deepspeed_enabled:
+        if not self._is_sharded:
             self._load_renamed(str(self.state.best_model_checkpoint))
             for optimizer in self.accelerator.consensus_optimizers:
                 optimizer.reset_memory()

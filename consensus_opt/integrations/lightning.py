@@ -20,12 +20,11 @@ from consensus_opt.integrations.from_json import MethodLike, as_method
 from consensus_opt.integrations.replicas import (
     Replicas,
     averaged,
-    compute_gradients_first,
     end_training,
     no_sync,
+    with_closure_run,
 )
 from consensus_opt.integrations.worker_checkpoints import needing_mean
-from consensus_opt.log import warn
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.patching import importing, require
 from consensus_opt.rounds.agreement.handshake import Call
@@ -36,8 +35,6 @@ with importing("lightning", "pip install 'consensus-opt[lightning]'"):
     from lightning.pytorch.plugins import MixedPrecision, Precision, TorchCheckpointIO
     from lightning.pytorch.strategies import DDPStrategy
 
-_AVERAGING_HOOKS = ("default_hooks", "powerSGD_hook", "quantization_hooks")
-"""The modules of torch whose communication hooks compress a mean."""
 _WORKERS = "consensus_workers"
 """Key that ties worker files to their checkpoint: its original file name, and a random ID."""
 
@@ -68,8 +65,6 @@ class ConsensusStrategy(DDPStrategy):
         require("lightning", Precision, "_after_closure")
         require("lightning", self, "_ddp_comm_hook _ddp_kwargs _setup_model _precision_plugin")
         self._method = None if method is None else as_method(method)
-        if self._ddp_comm_hook and getattr(self._method, "keeps_workers_identical", False):
-            _check_hook(self._ddp_comm_hook)
         self._consensus = dict(consensus or {})
         self._evaluation = ExitStack()
         self._loaded_from: Any = None
@@ -97,7 +92,7 @@ class ConsensusStrategy(DDPStrategy):
         self.optimizers = [self._replicas.wrap(o, self._method, options) for o in self.optimizers]
         for each in self._wrapped():
             each.workers.handshake(Call.LOAD if trainer.ckpt_path else Call.START)
-            compute_gradients_first(each)
+            each.register_step_pre_hook(_compute_gradients_first)
 
     def optimizer_step(self, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         """Step, and pass ``optimizer.summary()`` to the loggers every ``log_every_n_steps``."""
@@ -249,18 +244,13 @@ class ConsensusStrategy(DDPStrategy):
         return f"{filepath}.workers/{file.name}"
 
 
-def _check_hook(hook: Any) -> None:
-    """Warn of a communication hook that may compute something other than the job's mean."""
-    origin = getattr(hook, "__module__", "")
-    function = getattr(hook, "__name__", type(hook).__name__)
-    name = f"{origin}.{function}"
-    if not any(f"ddp_comm_hooks.{module}." in name for module in _AVERAGING_HOOKS):
-        warn(
-            f"ddp_comm_hook is {name}, and quantized_gradients() replaces it by a hook that takes "
-            "the mean over all ranks; leave it out, and for a sum multiply the loss by "
-            "trainer.world_size",
-            stacklevel=3,
-        )
+def _compute_gradients_first(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Under streaming, run the closure with ``training_step`` before the step.
+
+    Inside the step it would wait for the round in flight, and see rescaled Adam hyperparameters.
+    """
+    streams = optimizer.method.adds_differences
+    return args, with_closure_run(optimizer, kwargs) if streams else kwargs
 
 
 class LocalMixedPrecision(MixedPrecision):

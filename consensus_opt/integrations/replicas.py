@@ -66,11 +66,9 @@ class Replicas:
     def ddp_options(self, given: Mapping[str, Any], has_hook: bool) -> dict[str, Any]:
         """Return the user's arguments of DistributedDataParallel, for the ranks that it spans."""
         if has_hook:
-            reason = "replica_size, because it would average over all ranks"
-            reason = "quantized_gradients(), which has its own" if self._ddp_spans_job else reason
             warn(
-                f"DDP's communication hook is not used with {reason}; the method decides what is "
-                "sent between workers",
+                "DDP's communication hook is not used, because the method decides what is sent; "
+                "leave it out, and if it took a sum, multiply the loss by the number of ranks",
                 stacklevel=2,
             )
         return {**given} if self._ddp_spans_job else {**given, "process_group": self.group}
@@ -89,20 +87,6 @@ class Replicas:
         levels = (TorchTransport(group, self._timeout) for group in (self.group, self._across))
         options["transport"] = HierarchicalTransport(*levels)
         return ConsensusOptimizer(optimizer, method, **options)
-
-
-def compute_gradients_first(optimizer: ConsensusOptimizer) -> None:
-    """Under streaming, run a closure before the step, such as Lightning's with ``training_step``.
-
-    Inside the step it would wait for the round in flight, and see rescaled Adam hyperparameters.
-    """
-    optimizer.register_step_pre_hook(_run_closure)
-
-
-def _run_closure(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    return (
-        (args, with_closure_run(optimizer, kwargs)) if optimizer.method.adds_differences else None
-    )
 
 
 def with_closure_run(optimizer: ConsensusOptimizer, kwargs: dict[str, Any]) -> dict[str, Any]:

@@ -120,16 +120,12 @@ def save_all(folder: str | Path, transport: Transport, parts: dict[str, Stateful
         writers = transport
         state = worker_marks.with_mark(state, Path(folder), transport)
     with raise_on_all_ranks(writers, f"write {folder}"):
-        _write(folder, own, state)
+        if own.is_writer:
+            Path(folder).mkdir(parents=True, exist_ok=True)
+            write(Path(folder, own.name), state)
         for file in Path(folder).glob("worker-*-of-*.pt"):
             if not file.match(f"*-of-{own.total}.pt"):  # left by a run of another size
                 file.unlink(missing_ok=True)
-
-
-def _write(folder: str | Path, file: File, state: dict[str, Any]) -> None:
-    if file.is_writer:
-        Path(folder).mkdir(parents=True, exist_ok=True)
-        write(Path(folder, file.name), state)
 
 
 def load(
@@ -138,8 +134,8 @@ def load(
     parts: dict[str, Stateful],
     load_mean: Callable[[], None] = lambda: None,
     reader: Callable[[Path], Any] = read,
-) -> bool:
-    """Read this worker's file; without one, warn that it starts from the mean, and return False.
+) -> None:
+    """Read this worker's file; without one, warn that it starts from the mean.
 
     This is collective if the workers differ. A damaged file raises on all ranks.
 
@@ -158,20 +154,20 @@ def load(
         if not is_mean:
             warn(file)
         load_mean()
-        return False
+        return
     state = reader(found)
     optimizers = {key: part for key, part in parts.items() if isinstance(part, ConsensusOptimizer)}
     is_addition = has_only_residuals([state[key] for key in optimizers])
     if is_addition:  # the framework's checkpoint has the weights and the optimizer's state
         load_mean()
         if any(state[key][KEY]["clock"] != each.clock for key, each in optimizers.items()):
-            return False  # rank 0 alone has saved over an earlier checkpoint
+            return  # rank 0 alone has saved over an earlier checkpoint
         if worker_marks.is_of_other_weights(state, parts.values()):
-            return False
+            return
     elif worker_marks.is_of_other_save(state, Path(folder, worker_name(0, own.total))):
         warn(f"{file} saved with this checkpoint, only one of another save")
         load_mean()
-        return False
+        return
     for key, part in parts.items():
         if isinstance(part, nn.Module) and is_addition:
             load_local_tensors(part, state[key])
@@ -179,7 +175,6 @@ def load(
             load_own_state(part, state[key], load_mean)
         elif isinstance(part, ConsensusOptimizer) or (key in state and not is_mean):
             part.load_state_dict(state[key])  # a scaler may be new; identical workers share one
-    return True
 
 
 def own_state(

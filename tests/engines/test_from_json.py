@@ -19,8 +19,9 @@ import torch
 import consensus_opt as co
 from consensus_opt import methods, topology
 from consensus_opt.integrations.autopatch import block
-from consensus_opt.integrations.from_json import RECIPES, method_from_json
+from consensus_opt.integrations.from_json import method_from_json
 from consensus_opt.integrations.from_json.sinks import open_sinks
+from consensus_opt.methods.description.calls import RECIPES
 from consensus_opt.methods.description.validation import COMPONENTS
 from consensus_opt.methods.recipes import Options
 from consensus_opt.methods.schedules import Constant, CosineUp, Linear, LrPower

@@ -8,11 +8,10 @@ from typing import Any
 import pytest
 from lightning.pytorch import LightningModule
 from lightning.pytorch.cli import LightningCLI
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, post_localSGD_hook
 
 from consensus_opt import local_sgd, quantized_gradients
 from consensus_opt.integrations.from_json import as_method
-from consensus_opt.integrations.lightning import ConsensusStrategy
+from consensus_opt.integrations.replicas import Replicas
 
 pytestmark = pytest.mark.filterwarnings("ignore:LightningCLI's args parameter")
 STRATEGY = "consensus_opt.integrations.lightning.ConsensusStrategy"
@@ -75,8 +74,6 @@ def test_a_wrong_spelling_is_told_what_to_write(method: Any, said: str) -> None:
         as_method(method)
 
 
-def test_quantized_gradients_warn_of_a_hook_that_may_not_take_the_mean() -> None:
-    ConsensusStrategy("quantized_gradients", ddp_comm_hook=default_hooks.fp16_compress_hook)
-    for hook in post_localSGD_hook.post_localSGD_hook, lambda state, bucket: None:
-        with pytest.warns(UserWarning, match=f"ddp_comm_hook is .*{hook.__name__}.*leave it out"):
-            ConsensusStrategy("quantized_gradients", ddp_comm_hook=hook)
+def test_a_communication_hook_is_replaced_with_a_warning() -> None:
+    with pytest.warns(UserWarning, match="communication hook is not used.*leave it out"):
+        Replicas({}).ddp_options({}, has_hook=True)

@@ -1,8 +1,9 @@
-"""A Trainer script with FSDP2 that does not import the package; its argument is a folder."""
+"""A Trainer script with FSDP2. It takes a folder, and "ours" to import our Trainer."""
 
 from __future__ import annotations
 
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +34,7 @@ def llama() -> LlamaForCausalLM:
     return LlamaForCausalLM(LlamaConfig(num_hidden_layers=1, num_attention_heads=2, **sizes))
 
 
-def train(model: Any, folder: Path, resume: str | None = None, **options: Any) -> None:
+def train(kind: Any, model: Any, folder: Path, resume: str | None = None, **options: Any) -> None:
     tokens = torch.randint(32, (64, 8), generator=torch.Generator().manual_seed(0))
     arguments = TrainingArguments(
         str(folder),
@@ -46,26 +47,38 @@ def train(model: Any, folder: Path, resume: str | None = None, **options: Any) -
         **options,
     )
     data = [{"input_ids": row, "labels": row} for row in tokens]
-    Trainer(model, arguments, train_dataset=data).train(resume)
+    kind(model, arguments, train_dataset=data).train(resume)
     weights = torch.cat([p.full_tensor().detach().flatten() for p in model.parameters()])
     rows: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(rows, weights)
     assert all(torch.equal(row, weights) for row in rows)
 
 
-def main(folder: Path) -> None:
-    dist.init_process_group("gloo")
+def unedited(folder: Path) -> None:
     llama().save_pretrained(folder / "model")
     dist.barrier()
     sharding = {"fsdp_size": dist.get_world_size()}
     model = LlamaForCausalLM.from_pretrained(folder / "model", distributed_config=sharding)
-    train(model, folder, save_strategy="no")
+    train(Trainer, model, folder, save_strategy="no")
     allow_fsdp_on_cpus()
     for form in "FULL_STATE_DICT", "SHARDED_STATE_DICT":
-        for resume in None, str(folder / form / "checkpoint-3"):
-            train(llama(), folder / form, resume, fsdp=True, fsdp_config={"state_dict_type": form})
-    dist.destroy_process_group()
+        train_and_resume(Trainer, folder / form, form)
+
+
+def ours(folder: Path) -> None:
+    from consensus_opt.integrations.huggingface import ConsensusTrainer
+
+    allow_fsdp_on_cpus()
+    kind = partial(ConsensusTrainer, method="dppf(period=2)", consensus={"replica_size": 1})
+    train_and_resume(kind, folder, "SHARDED_STATE_DICT")
+
+
+def train_and_resume(kind: Any, folder: Path, form: str) -> None:
+    for resume in None, str(folder / "checkpoint-3"):
+        train(kind, llama(), folder, resume, fsdp=True, fsdp_config={"state_dict_type": form})
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]))
+    dist.init_process_group("gloo")
+    (ours if "ours" in sys.argv else unedited)(Path(sys.argv[1]))
+    dist.destroy_process_group()

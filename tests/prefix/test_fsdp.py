@@ -389,3 +389,10 @@ def test_trainer_trains_and_resumes_behind_the_prefix(tmp_path: Path) -> None:
     assert output.count("Training starts on 2 workers of 1 rank") == 5
     assert len(re.findall(r"ended at step 5\..*\n.*Time: 2 steps", output)) == 2
     assert "has no effect" not in output
+
+
+def test_our_trainer_switches_the_prefix_on(tmp_path: Path) -> None:
+    torchrun = BIN / "torchrun", "--standalone", "--nproc-per-node", 2
+    output = output_of(*torchrun, "-m", "tests.prefix.fsdp_trainer", tmp_path, "ours")
+    assert output.count("Training starts on 2 workers of 1 rank") == 2
+    assert re.search(r"ended at step 5\..*dppf.*\n.*Time: 2 steps", output)

@@ -15,8 +15,7 @@ import torch
 from torch import nn
 
 import consensus_opt as co
-from consensus_opt.integrations.from_json import RECIPES
-from consensus_opt.methods.description.calls import as_call
+from consensus_opt.methods.description.calls import RECIPES, as_call
 from consensus_opt.methods.description.reading import read_method, rebuild
 from consensus_opt.methods.description.writing import are_same, describe
 from consensus_opt.methods.timing import Timing

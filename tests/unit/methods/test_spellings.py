@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 
 import consensus_opt as co
 from consensus_opt.integrations.autopatch import block
-from consensus_opt.integrations.from_json import RECIPES, as_method, method_from_json
-from consensus_opt.methods.description.calls import as_call, keys_of
+from consensus_opt.integrations.from_json import as_method, method_from_json
+from consensus_opt.methods.description.calls import RECIPES, as_call, keys_of
 from consensus_opt.methods.description.reading import rebuild
 from consensus_opt.methods.description.validation import COMPONENTS
 from consensus_opt.methods.description.writing import are_same, describe
