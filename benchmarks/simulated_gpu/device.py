@@ -134,6 +134,7 @@ class SimulatedGPU:
             "set_stream": self.set_stream,
             "set_device": self.set_device,
             "synchronize": lambda device=None: self.synchronize(),
+            "get_device_capability": lambda device=None: (8, 0),
             "mem_get_info": lambda device=None: (self.free_bytes, MEMORY_BYTES),
             "memory_reserved": lambda device=None: 0,
             "max_memory_allocated": lambda device=None: 0,

@@ -74,25 +74,30 @@ def expand(
     left, right = left * v_units, right * u_units
     _, exponent = math.frexp(max(float(left.abs().max()), float(right.abs().max()), 1e-30))
     unit = 2.0**exponent / 128
-    total = torch.zeros(left.shape[1], right.shape[1], dtype=torch.int64)
-    for j in range(len(left)):
-        total += torch.outer((left[j] / unit).round().long(), v_integers[j])
-        total += torch.outer(u_integers[j], (right[j] / unit).round().long())
-    return total * unit
+    left, right = ((each / unit).round().long().clamp(max=127) for each in (left, right))
+    return (left.T @ v_integers + u_integers.T @ right) * unit
 
 
 def orthonormal(factor: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the rows after a dither and 8 Newton-Schulz iterations, as integers and units."""
-    a = factor + 4 * torch.from_numpy(np.random.RandomState(0).choice([-1, 1], factor.shape))
+    """Return the rows after a dither and 5 Newton-Schulz iterations, as integers and units."""
+    dither = torch.from_numpy(np.random.RandomState(0).choice([-4, 4], factor.shape))
+    a = factor.clamp(-123, 123) + dither
     gram = a @ a.T
     lengths = torch.tensor([round(math.sqrt(each)) for each in gram.diagonal().tolist()])
     cosines = divided(ONE * gram, torch.outer(lengths, lengths))
-    root = round(math.sqrt(ONE * int(cosines.abs().sum(1).max())))
-    w = round(ONE**2 / root) * torch.eye(len(a), dtype=torch.int64)
-    for _ in range(8):
-        current = divided(divided(w @ cosines, ONE) @ w.T, ONE)
-        w = divided(3 * w - divided(current @ w, ONE), 2)
-    return rounded_rows((divided(2**12 * w, lengths) @ a).float() / 2**32)
+    largest = int(cosines.abs().sum(1).max())
+    current = divided(ONE * cosines, largest)
+    identity = torch.eye(len(a), dtype=torch.int64)
+    w = ONE * identity
+    for gain in 1.688, 1.621, 1.467, 1.223, 1.041:
+        cubic = (gain * gain * gain / 2 * current.double()).round().long()
+        step = round(1.5 * gain * ONE) * identity - cubic
+        current = divided(divided(step @ current, ONE) @ step.T, ONE)
+        w = divided(step @ w, ONE)
+    w = (w.double() / (lengths * round(math.sqrt(ONE * largest)))).float()
+    high, high_units = rounded_rows(w)
+    low, low_units = rounded_rows(w - high * high_units)
+    return rounded_rows(high @ a * high_units + low @ a * low_units)
 
 
 def rounded_rows(values: Tensor) -> tuple[Tensor, Tensor]:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt import controlled_streaming
-from consensus_opt.compression.parameters.factors import LEVELS, Bases, Sides, orthonormal
+from consensus_opt.compression.parameters.factors import LEVELS, Bases, orthonormal
 from consensus_opt.compression.parameters.matrices import MIN_SIDE
 from consensus_opt.rounds import low_rank_reference as reference
 from consensus_opt.verify.engines import Trainer
@@ -33,12 +33,12 @@ _HELD = 0.6
 def check_arithmetic(job: VerifyJob) -> str:
     """Compare the bases and the products of this rank's device with those in int64."""
     random = np.random.RandomState(0)
-    shapes = (40, 300), (40, 77)
+    shapes = (40, 1100), (40, 77)  # large enough for the device's narrow formats
     factors = [torch.from_numpy(random.randint(-LEVELS, LEVELS + 1, each)) for each in shapes]
     values = [torch.from_numpy(random.standard_normal(each)).float() for each in shapes]
     bases = Bases(*orthonormal([each[None].to(job.device, torch.int8) for each in factors]))
-    found = torch.zeros(300, 77, device=job.device)
-    bases.add(Sides(*(each[None].to(job.device) for each in values)), [found])
+    found = torch.zeros(1100, 77, device=job.device)
+    bases.add(torch.cat([each.view(1, -1) for each in values], 1).to(job.device), [found])
     u, v = map(reference.orthonormal, factors)
     if count := int((found.cpu() != reference.expand(values[0], values[1], u, v)).sum()):
         return f"{count:,} of {found.numel():,} values differ from the products in int64"

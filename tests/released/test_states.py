@@ -29,6 +29,7 @@ from consensus_opt import (
 )
 from consensus_opt.methods.motion import Motion
 from tests.released import states
+from tests.released.bases import released_bases
 from tests.support.harness import run_ranks
 from tests.support.launchers import launch, report
 from tests.support.problems import same
@@ -51,6 +52,8 @@ UNMEASURED = ("share", "share_ring", "low_rank", "changed")
 """With ``share=`` and Adam, the shortfall was taken to be the root of the number of workers."""
 UNSCALED = "gradients_two"
 """It was saved without column scales."""
+FACTORS = ("low_rank", "low_rank_three", "round_trip")
+"""Their bases came from another iteration."""
 FULL_RELEASES = [release for release in states.RELEASES if "." in release and release != "0.1.0"]
 """Their archives also hold records and a Horovod optimizer."""
 
@@ -75,6 +78,8 @@ def earlier_rule(release: str, name: str) -> AbstractContextManager[Any] | None:
     """Return a context with the rule under which a training was saved, if that has changed."""
     if name == UNSCALED:
         return without_column_scales()
+    if name in FACTORS and name not in UNMEASURED:
+        return nullcontext()
     if name in UNMEASURED:
         return mock.patch.object(Motion, "shortfall", lambda _, workers: math.sqrt(workers))
     return released_rule() if release == "0.3.0" and name in NEAR else None
@@ -90,12 +95,12 @@ def resume_all(rank: int, folder: Path, workers: int, chosen: list[Any]) -> dict
             released = numbers[name, form]
             try:
                 run = states.load(place, name, form)
-                has_changed = name in (*NEAR, *UNMEASURED, UNSCALED)
+                has_changed = name in (*NEAR, *UNMEASURED, UNSCALED, *FACTORS)
                 is_whole = is_as_saved(run, place, form, rank) if has_changed else None
                 reached = run.train(states.END).numbers()
                 found[release, name, form, "today's rule"] = Resumed(reached, released)
                 if (rule := earlier_rule(release, name)) and (release, name, form) in EXACT:
-                    with rule:
+                    with rule, released_bases():
                         reached = states.load(place, name, form).train(states.END).numbers()
             except Exception as error:
                 raise AssertionError(f"{name} of {release} does not resume from {form}") from error
@@ -103,7 +108,7 @@ def resume_all(rank: int, folder: Path, workers: int, chosen: list[Any]) -> dict
             if name in states.ONE_BIT and form == "state_dict" and (release, name, form) in EXACT:
                 run = states.load(place, name, form)
                 run.optimizer.reset_memory()
-                with earlier_rule(release, name) or nullcontext():
+                with earlier_rule(release, name) or nullcontext(), released_bases():
                     reached = run.train(states.END).numbers()
                 found[release, name, "reset"] = Resumed(reached, released)
     return found
@@ -196,7 +201,7 @@ def test_lost_residuals_would_show(resumed: dict[Any, list[Resumed]], case: Any)
 
 
 @pytest.mark.parametrize(
-    "case", [case for case in CASES if case[1] in (*UNMEASURED, UNSCALED)], ids="-".join
+    "case", [case for case in CASES if case[1] in (*UNMEASURED, UNSCALED, *FACTORS)], ids="-".join
 )
 def test_a_state_of_a_rule_that_has_gone_opens_whole_and_ends_near(
     resumed: dict[Any, list[Resumed]], case: Any

@@ -82,6 +82,15 @@ class Blocks:
         firsts = [(i, range(0, width, BLOCK)) for i, width in enumerate(self.widths)]
         return address_table(self.x, firsts, self.count)
 
+    def zeros(self) -> Tensor:
+        """Return zeros in fp32 for all blocks, shape ``batch + (count, BLOCK)``."""
+        return self.lengths.new_zeros(*self.x.batch, self.count, BLOCK)
+
+    def zero_residual(self) -> Tensor:
+        """Return zeros in bf16 for the blocks that a rank averages; in a pair there are none."""
+        owned = self.count // self.group if self.group > 1 else 0
+        return self.lengths.new_zeros(*self.x.batch, owned, BLOCK, dtype=torch.bfloat16)
+
     def sample(self, values: Tensor, runs: Runs) -> Tensor:
         """Return these runs of a tensor of shape ``batch + (count, BLOCK)``."""
         if self._sampled is None or self._sampled[0] is not runs:
@@ -140,10 +149,11 @@ class Blocks:
         """The last three fields of a chunk of all blocks, and the place where each view begins."""
         x = self.x
         found = []
-        padding = cache(partial(_padding, x))
+        padding = cache(partial(torch.full, fill_value=math.nan, device=x.device))
         for row, width in zip(x.rows, self.widths, strict=True):
-            found += [(row, True), (padding(-width % BLOCK, row.dtype), False)]
-        found.append((padding((self.count - self._used) * BLOCK, x.rows[-1].dtype), False))
+            found += [(row, True), (padding((*x.batch, -width % BLOCK), dtype=row.dtype), False)]
+        empty_blocks = *x.batch, (self.count - self._used) * BLOCK
+        found.append((padding(empty_blocks, dtype=x.rows[-1].dtype), False))
         views = [view for view, _ in found if view.shape[-1]]
         is_parameter = [flag for view, flag in found if view.shape[-1]]
         widths = [view.shape[-1] for view in views]
@@ -188,7 +198,3 @@ def address_table(x: Buckets, places: Iterable[tuple[int, range]], length: int) 
         rows[:, 1] = ADDRESSABLE.index(row.dtype)
         done += len(at)
     return start_copy_to_device(table, x.device)
-
-
-def _padding(x: Buckets, width: int, dtype: torch.dtype) -> Tensor:
-    return torch.full((*x.batch, width), math.nan, dtype=dtype, device=x.device)

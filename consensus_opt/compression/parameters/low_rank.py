@@ -30,11 +30,12 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from consensus_opt.compression.parameters.blocks import Blocks
-from consensus_opt.compression.parameters.factors import Bases, Sides, orthonormal, to_integers
-from consensus_opt.compression.parameters.matrices import Batch, Split
+from consensus_opt.compression.parameters.factors import Bases, orthonormal, sides, to_integers
+from consensus_opt.compression.parameters.matrices import Split
 from consensus_opt.compression.parameters.one_bit import OneBit
 from consensus_opt.compression.parameters.plain import Part
 from consensus_opt.compression.parameters.signs import BLOCK
+from consensus_opt.compression.parameters.transfers import Transfer
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.tensors import without_autocast
@@ -84,9 +85,9 @@ class LowRank(OneBit):
         self._round = None
         if not (rank := model.split.rank(part)):
             return super().encode(transport, x, part, None)
-        self._transfers = []
-        self._round = _Round(model, rank, self._bases(model.split, rank))
-        return self._round.encode(transport, part)
+        self._round = _Round(transport, model, part, self._bases(model.split, rank))
+        self.transfers = [transfer for each in self._round.signs for transfer in each.transfers]
+        return [tensor for each in self.transfers for tensor in each.tensors()]
 
     def _model_of(self, x: Buckets, group: int) -> _Model:
         model = self._model
@@ -99,30 +100,23 @@ class LowRank(OneBit):
 
     def _bases(self, split: Split, rank: int) -> list[Bases]:
         """Return each batch's bases, from the last mean factors, cut or padded to this rank."""
-        last = list(zip(split.batches, split.ranks(self._rank), strict=True))
-        sizes = [len(batch.places) * k * (batch.height + batch.width) for batch, k in last]
+        sizes = [count * length for count, length in split.joined_shapes(self._rank)]
         means = self._means.to(split.x.device)
         if sum(sizes) != len(means):  # the same values were saved in other shapes
             means = means.new_zeros(sum(sizes))
         factors: list[Tensor] = []
-        by_batch = means.split_with_sizes(sizes)
-        for (batch, k), values, wanted in zip(last, by_batch, split.ranks(rank), strict=True):
-            sides = _sides(batch, values.view(len(batch.places), k * (batch.height + batch.width)))
-            factors += [pad(each, (0, 0, 0, wanted - k)) if wanted != k else each for each in sides]
-        bases = orthonormal(factors)
-        return [Bases(*pair) for pair in zip(bases[::2], bases[1::2], strict=True)]
+        by_batch = zip(split.batches, means.split_with_sizes(sizes), split.ranks(rank), strict=True)
+        for (height, width, places), values, wanted in by_batch:
+            for side in sides(values.view(len(places), len(values) // len(places)), height, width):
+                missing = wanted - side.shape[-2]
+                factors.append(pad(side, (0, 0, 0, missing)) if missing else side)
+        bases = list(orthonormal(factors))
+        return list(map(Bases, bases[::2], bases[1::2]))
 
     def exchange(self) -> Iterator[Pending]:
-        return super().exchange() if self._round is None else self._round.exchange()
-
-    def gather_with_gate(
-        self, transport: Transport, x: Buckets, gate: Tensor | None
-    ) -> Tensor | None:
-        if self._round is None:
-            return super().gather_with_gate(transport, x, gate)
-        for signs in self._round.signs:
-            gate = signs.gather_with_gate(transport, x, gate)
-        return gate
+        """Send one message: over NCCL, the script's own calls would wait behind a second one."""
+        yield from Transfer.start(*self.transfers)
+        yield from super().exchange()
 
     @without_autocast()
     def apply(self, x: Buckets, strength: float, gate: Tensor | None) -> None:
@@ -130,8 +124,9 @@ class LowRank(OneBit):
         if sent is None:
             super().apply(x, strength, gate)
         elif self._state:
-            self._means = sent.apply(self._model_of(x, sent.group), strength, gate)
+            self._means = sent.apply(self._model_of(x, sent.blocks.group), strength, gate)
             self._rank = sent.rank
+        self.transfers = []
 
 
 class _Model:
@@ -148,13 +143,9 @@ class _Model:
         self.references = [batch.views(reference) for batch in split.batches]
         self.others = Blocks(Buckets(split.others(x.rows), x.batch), split.group)
         self.other_references = split.others(reference)
-        shape = _residual_shape(self.others)
-        if not split.batches:
-            self.residual = _nothing()
-        elif residual.shape == shape:
+        self.residual = self.others.zero_residual() if split.batches else _nothing()
+        if split.batches and residual.shape == self.residual.shape:
             self.residual = residual.to(x.device).contiguous()
-        else:
-            self.residual = torch.zeros(shape, dtype=torch.bfloat16, device=x.device)
 
 
 class _Round:
@@ -164,37 +155,27 @@ class _Round:
     of their part of the reference.
     """
 
-    def __init__(self, model: _Model, rank: int, bases: Sequence[Bases]) -> None:
-        self.rank = rank
-        self.group = model.split.group
-        self.signs: list[OneBit] = []
-        self._model = model
-        self._bases = bases
-
-    def encode(self, transport: Transport, part: Part) -> list[Tensor]:
-        """Make the messages, and return the tensors that ``exchange`` uses."""
-        model = self._model
+    def __init__(self, transport: Transport, model: _Model, part: Part, bases: list[Bases]) -> None:
+        split = model.split
+        self.rank = split.rank(part)
         self._pull = part.pull
-        sides = map(Bases.project, self._bases, model.matrices, model.references)
-        self._factors = list(map(_joined, sides))
+        self._bases = bases
+        shape = *transport.batch, sum(split.blocks(self.rank)), BLOCK
+        zeros = torch.zeros(shape, dtype=torch.float32, device=split.x.device)
+        self._factors = split.joined(zeros, self.rank)
+        for i in split.batches_to_send(self.rank, transport):
+            bases[i].project(model.matrices[i], model.references[i], self._factors[i])
         each_matrix = chain(*(each.unbind(-2) for each in self._factors))
-        self._blocks = blocks = Blocks(Buckets(each_matrix, transport.batch), self.group)
-        self._mean = _zeros(blocks)
-        no_residual = self._mean.new_zeros(_residual_shape(blocks), dtype=torch.bfloat16)
-        self.signs = [OneBit.starting_from(blocks, self._mean, no_residual)]
-        used = self.signs[0].encode(transport, blocks.x, Part(bits=model.split.bits), None)
+        self.blocks = blocks = Blocks(Buckets(each_matrix, transport.batch), split.group)
+        self._mean = blocks.zeros()
+        self.signs = [OneBit().begin(blocks, self._mean, blocks.zero_residual())]
+        self.signs[0].encode(transport, blocks.x, Part(bits=split.bits), None)
         if model.others.count:
-            copy = _zeros(model.others)
+            copy = model.others.zeros()
             self._other_references = model.others.rows(copy)
             torch._foreach_copy_(self._other_references, model.other_references)
-            self.signs.append(OneBit.starting_from(model.others, copy, model.residual))
-            in_turn = model.split.part_of_others(part)
-            used += self.signs[1].encode(transport, model.others.x, in_turn, None)
-        return used
-
-    def exchange(self) -> Iterator[Pending]:
-        """Send one message: over NCCL, the script's own calls would wait behind a second one."""
-        return OneBit.exchange_as_one(self.signs)
+            self.signs.append(OneBit().begin(model.others, copy, model.residual))
+            self.signs[1].encode(transport, model.others.x, split.part_of_others(part), None)
 
     def apply(self, model: _Model, strength: float, gate: Tensor | None) -> Tensor:
         """Move the reference and the parameters, and return the mean factors in int8."""
@@ -202,47 +183,21 @@ class _Round:
             signs.apply(model.others.x, strength, gate)
             torch._foreach_copy_(model.other_references, self._other_references)
         torch._foreach_zero_(self._factors)
-        self.signs[0].apply(self._blocks.x, 1.0, None)  # the factors now hold ``mean - own``
-        first_worker = self._mean[(0,) * len(model.split.x.batch)]
-        of_matrices = iter(self._blocks.rows(first_worker))
+        self.signs[0].apply(self.blocks.x, 1.0, None)  # the factors now hold ``mean - own``
+        means = model.split.joined(self._mean[(0,) * len(model.split.x.batch)], self.rank)
+        pull = self._pull * strength if gate is None else gate * (self._pull * strength)
         kept: list[Tensor] = []
         for i, batch in enumerate(model.split.batches):
-            mean = torch.stack([next(of_matrices) for _ in batch.places])
-            change = self._factors[i]
-            if self.group > 1:
-                change += mean * (UNBIASED - 1)
+            mean, change = means[i], self._factors[i]
+            if self.blocks.group > 1:
+                change.add_(mean, alpha=UNBIASED - 1)
                 mean *= UNBIASED
-            change *= self._pull * strength
-            if gate is not None:
-                change *= gate
-            self._bases[i].add(_sides(batch, mean), model.references[i])
-            self._bases[i].add(_sides(batch, change), model.matrices[i])
-            for side in _sides(batch, mean):
-                to_integers(side)
-            kept.append(mean.to(torch.int8).flatten())
+            change *= pull
+            rounded = map(to_integers, sides(mean, batch.height, batch.width))
+            kept.append(torch.cat([each.integers.flatten(1) for each in rounded], 1).flatten())
+            self._bases[i].add(mean, model.references[i])
+            self._bases[i].add(change, model.matrices[i])
         return torch.cat(kept)
-
-
-def _joined(sides: Sequence[Tensor]) -> Tensor:
-    """Return both factors of each matrix as one vector."""
-    return torch.cat([each.flatten(-2) for each in sides], -1)
-
-
-def _sides(batch: Batch, joined: Tensor) -> Sides:
-    """Return views of the two factors in such vectors."""
-    rank = joined.shape[-1] // (batch.height + batch.width)
-    left, right = joined.split_with_sizes([rank * batch.height, rank * batch.width], -1)
-    shape = *joined.shape[:-1], rank
-    return Sides(left.view(*shape, batch.height), right.view(*shape, batch.width))
-
-
-def _zeros(blocks: Blocks) -> Tensor:
-    x = blocks.x
-    return torch.zeros(*x.batch, blocks.count, BLOCK, dtype=torch.float32, device=x.device)
-
-
-def _residual_shape(blocks: Blocks) -> tuple[int, ...]:
-    return *blocks.x.batch, blocks.count // blocks.group if blocks.group > 1 else 0, BLOCK
 
 
 def _nothing() -> Tensor:

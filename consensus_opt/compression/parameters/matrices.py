@@ -5,17 +5,19 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-from consensus_opt.compression.parameters.factors import MAX_RANK
+from consensus_opt.compression.parameters.factors import MAX_RANK, at_once
 from consensus_opt.compression.parameters.plain import Part
 from consensus_opt.compression.parameters.signs import BLOCK
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.tensors import in_memory_order
+from consensus_opt.transports.transport import Transport
 
 MIN_SIDE = 32
 """Set: in a narrower matrix, rank 1 already takes the bytes of most overlapped steps."""
@@ -36,10 +38,6 @@ class Matrix(NamedTuple):
     height: int
     width: int
 
-    @property
-    def stop(self) -> int:
-        return self.start + self.height * self.width
-
 
 def mark_matrices(flat: Tensor, matrices: Iterable[Matrix]) -> None:
     """Say which matrices lie in a tensor into which an engine has flattened several parameters."""
@@ -53,7 +51,7 @@ def sides_of(shape: Sequence[int]) -> tuple[int, int]:
 
 
 class Batch(NamedTuple):
-    """Matrices of one shape and dtype; ``places`` has the index of each one's tensor and start."""
+    """Like matrices that are multiplied together; ``places`` has each one's tensor and start."""
 
     height: int
     width: int
@@ -90,11 +88,14 @@ class Split:
             done = 0
             for matrix in _matrices_in(x, i):
                 self._others.append((i, done, matrix.start - done))
-                done = matrix.stop
+                done = matrix.start + matrix.height * matrix.width
                 kind = matrix.height, matrix.width, row.dtype
                 by_kind.setdefault(kind, []).append((i, matrix.start))
             self._others.append((i, done, row.shape[-1] - done))
-        self.batches = [Batch(m, n, places) for (m, n, _), places in by_kind.items()]
+        self.batches: list[Batch] = []
+        for (m, n, _), places in by_kind.items():
+            most = at_once(m * n, x.device)
+            self.batches += [Batch(m, n, places[i : i + most]) for i in range(0, len(places), most)]
         self._ranks_by_size: dict[int, int] = {}
         self._others = [run for run in self._others if run[-1]]
         other_lengths = [length for _, _, length in self._others]
@@ -123,25 +124,48 @@ class Split:
         if not self.batches or part.size > MAX_SHARE * part.total:
             return 0
         if part.size not in self._ranks_by_size:
-            self._ranks_by_size[part.size] = self._highest_rank(part)
+            others = math.ceil(self._other_groups * self.part_of_others(part).size / part.total)
+            groups = (self._all_groups * part.size // part.total - others) // self.bits
+            ranks = range(1, max(self.ranks(MAX_RANK)) + 1)
+            found = bisect_right(ranks, groups, key=lambda k: self._groups(self.blocks(k)))
+            self._ranks_by_size[part.size] = found
         return self._ranks_by_size[part.size]
-
-    def _highest_rank(self, part: Part) -> int:
-        for_others = math.ceil(self._other_groups * self.part_of_others(part).size / part.total)
-        budget = self._all_groups * part.size // part.total - for_others
-        highest = max(self.ranks(MAX_RANK))
-        return bisect_right(range(1, highest + 1), budget, key=self._cost)
 
     def ranks(self, rank: int) -> list[int]:
         """Return the rank of each batch: that one, or less if the batch's signs would cost less."""
         sides = ((batch.height, batch.width) for batch in self.batches)
         return [min(rank, m * n // (self.bits * (m + n))) for m, n in sides]
 
-    def _cost(self, rank: int) -> int:
-        """Return the groups in a message of the factors of this rank."""
+    def joined_shapes(self, rank: int) -> list[tuple[int, int]]:
+        """Return for each batch the number of its matrices, and of values in the factors of one."""
         pairs = zip(self.batches, self.ranks(rank), strict=True)
-        blocks = (len(each.places) * _blocks(k * (each.height + each.width)) for each, k in pairs)
-        return self.bits * self._groups(blocks)
+        return [(len(batch.places), k * (batch.height + batch.width)) for batch, k in pairs]
+
+    def batches_to_send(self, rank: int, transport: Transport) -> Iterable[int]:
+        """Return the batches whose factors this rank has to compute.
+
+        Between two nodes, each rank sends one contiguous shard of the message, and gets the others
+        from its node. Among more nodes it sends some blocks of every matrix.
+        """
+        *inside, _ = transport.levels()
+        if not inside or self.group > 1:
+            return range(len(self.batches))
+        node = inside[0]
+        edges = list(accumulate(self.blocks(rank), initial=0))
+        start, stop = (edges[-1] * edge // node.size for edge in (node.rank, node.rank + 1))
+        stop += node.size  # the first shards have a byte more, so this one may end in a later block
+        return [i for i, (a, b) in enumerate(pairwise(edges)) if a < stop and b > start]
+
+    def blocks(self, rank: int) -> list[int]:
+        """Return the blocks that the factors of each batch take; matrices share no block."""
+        return [count * _blocks(length) for count, length in self.joined_shapes(rank)]
+
+    def joined(self, values: Tensor, rank: int) -> list[Tensor]:
+        """Return each batch's factors as a view of those blocks, shape ``(..., count, BLOCK)``."""
+        counts = self.blocks(rank)
+        by_batch = values[..., : sum(counts), :].split_with_sizes(counts, -2)
+        pairs = zip(by_batch, self.joined_shapes(rank), strict=True)
+        return [each.view(*each.shape[:-2], count, -1)[..., :n] for each, (count, n) in pairs]
 
     def _groups(self, blocks: Iterable[int]) -> int:
         return math.ceil(sum(blocks) / self.group)

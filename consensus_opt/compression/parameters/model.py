@@ -93,17 +93,10 @@ class ModelCompressor(ABC):
     def exchange(self) -> Iterator[Pending]:
         """Start the new messages, and yield those that this round applies."""
 
-    def gather_in_node(self) -> None:  # noqa: B027 - a compressor may send no shards
-        """Complete those messages on all ranks of a worker."""
-
     def gather_with_gate(
         self, transport: Transport, x: Buckets, gate: Tensor | None
     ) -> Tensor | None:
-        """Run ``gather_in_node``, and return the common gate of the worker's ranks.
-
-        A subclass can save a message by sending the gates with its shards.
-        """
-        self.gather_in_node()
+        """Complete those messages on all ranks of a worker, and return the ranks' common gate."""
         return common_gate(transport.levels()[:-1], gate, x.device)
 
     @abstractmethod

@@ -68,16 +68,15 @@ class OneBit(ModelCompressor):
         ]
         self._saved = list(zip(parts, buffers[4::2], strict=True))
         self._earlier: list[Transfer] = []
-        self._transfers: list[Transfer] = []  # of the current round, the earlier ones first
+        self.transfers: list[Transfer] = []  # of the current round, the earlier ones first
         self._blocks: Blocks | None = None
 
-    @staticmethod
-    def starting_from(blocks: Blocks, reference: Tensor, residual: Tensor) -> OneBit:
-        """Return a compressor of these blocks that works in place on a given r and e."""
+    def begin(self, blocks: Blocks, reference: Tensor, residual: Tensor) -> OneBit:
+        """Work on these blocks, and in place on a given r and e; return this compressor."""
         widths = torch.tensor(blocks.widths, dtype=torch.int64, device="cpu")
-        made = OneBit([reference, residual, widths])
-        made._blocks = blocks
-        return made
+        self._state = [reference, residual, widths]
+        self._blocks = blocks
+        return self
 
     @property
     def buffers(self) -> list[Tensor]:
@@ -141,18 +140,14 @@ class OneBit(ModelCompressor):
     def _make_reference(self, transport: Transport, blocks: Blocks, is_gossip: bool) -> None:
         """Begin with worker 0's values as r; that costs a broadcast unless all are identical."""
         self.reset()
-        x = blocks.x
-        reference = torch.empty(*x.batch, blocks.count, BLOCK, dtype=torch.float32, device=x.device)
+        reference = blocks.zeros()
         for chunk in blocks.chunks(Part()):
             reference[..., chunk.at, :] = blocks.read(chunk)
         reference.nan_to_num_(0.0, 0.0, 0.0)
-        is_shared = _is_identical(transport, checksum(reference, x.batch).unsqueeze(-1))
+        is_shared = _is_identical(transport, checksum(reference, blocks.x.batch).unsqueeze(-1))
         if not is_shared:
             broadcast_reference(transport, reference.flatten(-2), self.rounds_new_reference)
-        owned = blocks.count // blocks.group if blocks.group > 1 else 0
-        residual = reference.new_zeros(*x.batch, owned, BLOCK, dtype=torch.bfloat16)
-        widths = torch.tensor(blocks.widths, dtype=torch.int64, device="cpu")
-        self._state = [reference, torch.zeros_like(reference) if is_gossip else residual, widths]
+        self.begin(blocks, reference, blocks.zeros() if is_gossip else blocks.zero_residual())
         self.drop_transfers()
 
     def encode(
@@ -168,27 +163,20 @@ class OneBit(ModelCompressor):
         gain = part.pull if mixing is None else 1.0  # more would make gossip oscillate
         operations.pack(reference, gain, message)
         kind = NeighbourSwap if mixing is not None else ShardedMean if blocks.group > 1 else Swap
-        self._transfers = self._earlier + [
+        self.transfers = self._earlier + [
             kind(transport, *each, mixing, state) for each in (*resent, (operations, part, message))
         ]
-        for transfer in self._transfers:  # none is applied after a later one
+        for transfer in self.transfers:  # none is applied after a later one
             transfer.part = transfer.part._replace(steps=min(transfer.part.steps, part.steps))
-        return [tensor for each in self._transfers for tensor in each.tensors()]
+        return [tensor for each in self.transfers for tensor in each.tensors()]
 
     def _due(self) -> list[Transfer]:
-        return [each for each in self._transfers if each.is_due]
+        return [each for each in self.transfers if each.is_due]
 
     def exchange(self) -> Iterator[Pending]:
-        for transfer in self._transfers:
+        for transfer in self.transfers:
             yield from Transfer.start(transfer)
         yield from (transfer.last for transfer in self._due())
-
-    @staticmethod
-    def exchange_as_one(compressors: Sequence[OneBit]) -> Iterator[Pending]:
-        """Exchange the current rounds of several compressors in one message."""
-        transfers = [transfer for each in compressors for transfer in each._transfers]
-        yield from Transfer.start(*transfers)
-        yield from (transfer.last for transfer in transfers)
 
     def gather_with_gate(
         self, transport: Transport, x: Buckets, gate: Tensor | None
@@ -203,7 +191,7 @@ class OneBit(ModelCompressor):
                 transfer.operations = operations_for(Blocks(x, blocks.group), transfer.part)
             transfer.apply(self._state[0], strength, gate)
         self._saved = []
-        self._earlier = self._transfers = [each for each in self._transfers if not each.is_due]
+        self._earlier = self.transfers = [each for each in self.transfers if not each.is_due]
         for transfer in self._earlier:
             transfer.part = transfer.part._replace(steps=transfer.part.steps - 1)
 
@@ -222,9 +210,8 @@ class OneBit(ModelCompressor):
         is_shared = _is_identical(transport, own)
         if not (has_reference and is_shared):
             return []
-        reference, residual, widths = self._state
-        mean = reference.clone()
-        temporary = OneBit([mean, torch.zeros_like(residual), widths])
+        mean = self._state[0].clone()
+        temporary = OneBit().begin(blocks, mean, blocks.zero_residual())
         temporary.encode(transport, x, Part(is_awaited=True, bits=bits), None)
         for pending in temporary.exchange():
             pending.wait()

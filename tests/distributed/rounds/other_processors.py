@@ -4,7 +4,12 @@ import os
 
 _SETTINGS = [
     {"OMP_NUM_THREADS": "1"},
-    {"OMP_NUM_THREADS": "2", "ATEN_CPU_CAPABILITY": "default", "MKL_CBWR": "COMPATIBLE"},
+    {
+        "OMP_NUM_THREADS": "2",
+        "ATEN_CPU_CAPABILITY": "default",
+        "MKL_CBWR": "COMPATIBLE",
+        "ONEDNN_MAX_CPU_ISA": "AVX2",
+    },
     {"OMP_NUM_THREADS": "1", "CONSENSUS_OPT_KERNELS": "0", "MKL_CBWR": "COMPATIBLE"},
 ]
 

@@ -74,6 +74,11 @@ def as_nodes(rank: int) -> None:
         run = Run(method, (wrap, rank // 2), dtype=torch.bfloat16)
         run.optimizer.inner.register_step_post_hook(partial(perturb, run, 1e-3 * (rank % 2)))
         assert_one_reference(run.train(12).optimizer)
+    if transport.size == 2:  # then a rank computes only the factors in its shard of the message
+        alone = partial(ConsensusOptimizer, transport=transport.across)
+        shapes = [(side, 128) for side in range(64, 256, 32)]
+        found, expected = (Run(METHODS[0], (w, rank // 2), shapes).train(6) for w in (wrap, alone))
+        assert torch.equal(found.values(), expected.values())
 
 
 @pytest.mark.parametrize("nodes", [2, 3])

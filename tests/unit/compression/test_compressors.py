@@ -44,7 +44,7 @@ class Exact(ModelCompressor):
     block_bytes = 1024
     buffers = property(lambda _: [])
     in_flight = list
-    gather_in_node = drop_transfers = reset = lambda _: None
+    drop_transfers = reset = lambda _: None
 
     def __init__(self, buffers: Any = ()) -> None: ...
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import io
+import math
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
+from unittest import mock
 
 import pytest
 import torch
+from torch.utils.flop_counter import FlopCounterMode
 
 from consensus_opt import controlled_streaming, local_sgd, streaming
 from consensus_opt.compression.parameters import factors as _factors
@@ -42,30 +45,65 @@ def precision(request: pytest.FixtureRequest) -> Iterator[None]:
 @pytest.mark.usefixtures("precision")
 @pytest.mark.parametrize("kind", ["random", "equal", "empty"])
 def test_bases_and_products_equal_those_in_int64(kind: str) -> None:
+    """The first side is large enough for int8, and its Gram matrix for several sums."""
     torch.manual_seed(0)
-    factors = [torch.randint(-127, 128, (40, length)) for length in (300, 77)]
+    factors = [torch.randint(-127, 128, (40, length)) for length in (2100, 77)]
     factors = [{"random": f, "equal": f[:1].expand_as(f), "empty": 0 * f}[kind] for f in factors]
-    beside = torch.randint(-127, 128, (2, 64, 50))  # of a higher rank, in the same batch
+    beside = torch.randint(-127, 128, (2, 64, 50))  # of another rank
     *bases, _ = _factors.orthonormal([*(each[None].char() for each in factors), beside.char()])
     expected = list(map(reference.orthonormal, factors))
     for basis, (integers, units) in zip(bases, expected, strict=True):
         assert torch.equal(basis.integers[0].long(), integers)
         assert torch.equal(basis.units[0], units)
-    left, right = torch.randn(40, 300), torch.randn(40, 77)
-    product = torch.zeros(300, 77)
-    _factors.Bases(*bases).add(_factors.Sides(left[None], right[None]), [product])
+    left, right = torch.randn(40, 2100), torch.randn(40, 77)
+    left[0, 0] = 127.9 / expected[1][1][0, 0]  # it would be rounded to 128, which int8 lacks
+    product = torch.zeros(2100, 77)
+    _factors.Bases(*bases).add(torch.cat([left.flatten(), right.flatten()])[None], [product])
     assert torch.equal(product, reference.expand(left, right, *expected))
 
 
-def test_a_basis_is_orthonormal_and_spans_its_factor() -> None:
+@pytest.mark.parametrize(("rank", "length"), [(12, 500), (200, 800)])
+def test_a_basis_is_orthonormal_and_spans_its_factor(rank: int, length: int) -> None:
     torch.manual_seed(0)
-    factor = torch.randn(1, 12, 500) + 2 * torch.randn(500)
-    _factors.to_integers(factor)
+    common = 2 * math.sqrt(12 / rank) * torch.randn(length)
+    factor = _factors.to_integers(torch.randn(1, rank, length) + common).integers
     ((integers, units),) = _factors.orthonormal([factor])
     basis = integers * units
-    torch.testing.assert_close(basis @ basis.mT, torch.eye(12)[None], atol=0.01, rtol=0)
+    torch.testing.assert_close(basis @ basis.mT, torch.eye(rank)[None], atol=0.01, rtol=0)
     factor = factor.float()
     assert (factor - factor @ basis.mT @ basis).norm() < 0.15 * factor.norm()
+
+
+@pytest.mark.parametrize("rank", [3, 32])
+def test_bands_of_rows_give_the_formulas_result(rank: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The higher rank takes bf16 and int8 where the processor has them, but for the last row."""
+    torch.manual_seed(0)
+    integers = [torch.randint(-127, 128, (2, rank, length)).char() for length in (257, 256)]
+    bases = _factors.Bases(*_factors.orthonormal(integers))
+    u, v = (each.integers * each.units for each in bases)
+    x, r = torch.randn(2, 2, 3, 257, 256)  # two matrices of three workers
+    d = (x - r).transpose(0, 1)
+    expected = torch.cat([(v @ d.mT).flatten(2), (u @ (d - d @ v.mT @ v)).flatten(2)], 2)
+    whole, in_bands, found = x.clone(), x.clone(), torch.zeros_like(expected)
+    bases.add(expected.clone(), whole.unbind())
+    monkeypatch.setattr(_factors, "_CPU_VALUES", 128 * 256)
+    bases.project(x.unbind(), r.unbind(), found)
+    assert (found - expected).abs().max() < (1e-4 if rank == 3 else 0.05)
+    bases.add(expected, in_bands.unbind())
+    assert torch.equal(in_bands, whole)
+    assert not torch.equal(whole, x)
+
+
+def test_small_matrices_beside_a_large_one_add_only_their_own_products() -> None:
+    def operations(shapes: list[tuple[int, int]]) -> int:
+        run = Run(low_rank(share=0.375), 2, shapes).train(1)
+        with FlopCounterMode(display=False) as counter:
+            run.train(2)
+        return counter.get_total_flops()
+
+    large, small = [(512, 512)], [(32, 32)] * 50
+    with mock.patch.object(_factors, "_LARGE_PRODUCT", math.inf):  # torch counts none in int8
+        assert operations(large + small) < 1.2 * (operations(large) + operations(small))
 
 
 @pytest.mark.parametrize("workers", [2, 4])
@@ -200,18 +238,3 @@ def test_it_is_refused_with_advice_where_it_cannot_work() -> None:
 def test_json_names_it() -> None:
     method = method_from_json({"method": "controlled_streaming", "compress": "low_rank"})
     assert method == replace(controlled_streaming(delay=1), compress="low_rank")
-
-
-def test_a_large_matrix_gives_the_same_in_bands_of_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    torch.manual_seed(0)
-    integers = [torch.randint(-127, 128, (1, 3, length)) for length in (50, 40)]
-    bases = _factors.Bases(*_factors.orthonormal(integers))
-    x, reference = torch.randn(2, 50, 40)
-    factors = bases.project([x], [reference])
-    whole, in_bands = x.clone(), x.clone()
-    bases.add(factors, [whole])
-    monkeypatch.setattr(_factors, "_CPU_BAND_VALUES", 16 * 40)
-    torch.testing.assert_close(bases.project([x], [reference]), factors)
-    bases.add(factors, [in_bands])
-    assert torch.equal(in_bands, whole)
-    assert not torch.equal(whole, x)
