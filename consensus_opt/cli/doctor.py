@@ -47,7 +47,7 @@ BACKENDS = {
 }
 """By package: code that imports it, an expression for its build options, and its installation."""
 _CHECK_KERNELS = """import torch, warnings
-from consensus_opt.gradient_sync import _self_check as gradients
+from consensus_opt.compression.gradients import self_check as gradients
 from consensus_opt.compression.parameters import self_check as one_bit
 warnings.simplefilter("error", UserWarning)
 found = all(each.has_kernels(torch.device("cpu")) for each in (gradients, one_bit))"""
