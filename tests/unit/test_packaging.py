@@ -12,10 +12,12 @@ import subprocess
 import sys
 import tarfile
 import zipfile
+from email import message_from_bytes
 from pathlib import Path
 
 import pytest
 import yaml
+from packaging.requirements import Requirement
 from packaging.version import Version
 
 ROOT = Path(__file__).parents[2]
@@ -64,6 +66,26 @@ def test_the_wheel_is_the_newest_release_or_a_later_development_version(built: P
     version = Version(wheel.name.split("-")[1])
     assert version > newest if version.is_devrelease else version == newest
     assert f"\n## {newest}\n" in (ROOT / "CHANGELOG.md").read_text()
+
+
+def libraries_in(source: str) -> set[str]:
+    """Return what some code imports, at its top or inside a function."""
+    nodes = list(ast.walk(ast.parse(source)))
+    names = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
+    names += [node.module for node in nodes if isinstance(node, ast.ImportFrom)]
+    return {name.partition(".")[0] for name in names} - {*sys.stdlib_module_names, "consensus_opt"}
+
+
+def test_the_wheel_declares_what_it_imports_and_requires_nothing_else(built: Path) -> None:
+    (wheel,) = built.glob("*.whl")
+    with zipfile.ZipFile(wheel) as archive:
+        (metadata,) = (name for name in archive.namelist() if name.endswith("/METADATA"))
+        lines = message_from_bytes(archive.read(metadata)).get_all("Requires-Dist")
+    declared = {Requirement(line.replace("-", "_")) for line in lines}
+    required = {each.name for each in declared if each.marker is None}
+    imported = set().union(*(libraries_in((ROOT / f).read_text()) for f in (*MODULES, COMMAND)))
+    assert required <= imported
+    assert imported - {each.name for each in declared} == set()
 
 
 def test_hosted_jobs_call_what_everybody_calls() -> None:
