@@ -51,30 +51,17 @@ class _Logger(logging.Logger):
         return level >= self.getEffectiveLevel() and not is_disabled
 
     def handle(self, record: logging.LogRecord) -> None:
+        of_root = logging.root.handlers if self.propagate else []
+        handlers = [each for each in self.handlers + of_root if record.levelno >= each.level]
         with _dropping_failed_output():
-            if self.filter(record) and not _hand_over(self, record):
-                write(record.getMessage())
+            if self.filter(record):
+                takers = [each for each in handlers if each.handle(record)]
+                if not (takers or self.handlers):  # a handler of this logger is meant to decide
+                    write(record.getMessage())
 
 
-def _hand_over(logger: logging.Logger, record: logging.LogRecord) -> bool:
-    """Give a record to the handlers; tell whether one has taken it, or was meant to decide that."""
-    is_taken = logger is not logging.root and bool(logger.handlers)
-    for handler in logger.handlers:
-        if record.levelno >= handler.level and handler.handle(record):
-            is_taken = True
-    if logger.propagate and logger.parent is not None:
-        return _hand_over(logger.parent, record) or is_taken
-    return is_taken
-
-
-def get_logger(name: str) -> logging.Logger:
-    """Return one of the package's loggers, which the script may have created and configured."""
-    logger = logging.getLogger(name)
-    logger.__class__ = _Logger
-    return logger
-
-
-LOG = get_logger(_PACKAGE)
+LOG = logging.getLogger(_PACKAGE)  # the script may have created and configured it
+LOG.__class__ = _Logger
 LOG.setLevel(LOG.level or logging.INFO)
 
 

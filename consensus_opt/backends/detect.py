@@ -9,7 +9,7 @@ from typing import NamedTuple, NoReturn, cast
 import torch.distributed as dist
 from torch import nn
 
-from consensus_opt.backends import lifelines
+from consensus_opt.backends import ddp, lifelines
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.launcher import (
     UNSET,
@@ -106,8 +106,6 @@ def find_transport(
         lifelines.watch(cast(BackendTransport, world), is_mpi=True)
         return group_into_workers(world, replica_size, local_rank())
     elif running[0].size > 1:
-        from consensus_opt.backends import ddp
-
         timeout = ddp.job_timeout(model) if timeout is None else timeout
         if (found := ddp.between_workers(model, replica_size, timeout)) is not None:
             return found
@@ -116,11 +114,7 @@ def find_transport(
 
 def timeout_of_job(model: nn.Module | None) -> float | None:
     """Return the longest timeout of torch.distributed and of the model's DDPs, if that runs."""
-    if not (dist.is_available() and dist.is_initialized()):
-        return None
-    from consensus_opt.backends import ddp
-
-    return ddp.job_timeout(model)
+    return ddp.job_timeout(model) if dist.is_initialized() else None
 
 
 def refuse_to_train_alone() -> None:

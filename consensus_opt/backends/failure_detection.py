@@ -56,7 +56,7 @@ class LivenessCheck:
     stopped or busy elsewhere. A rank that found a mismatch between ranks reports its description.
 
     Args:
-        store: Reachable by all ranks, and used for nothing else.
+        store: Reachable by all ranks; others may use the keys that are no numbers.
         rank: This rank.
         size: Number of ranks.
         timeout: Seconds to wait for the other ranks' reports; at most 30 are used.
@@ -72,18 +72,13 @@ class LivenessCheck:
     def __init__(
         self, store: StatusStore, rank: int, size: int, timeout: float, keeper: int | None = None
     ) -> None:
-        self._store = store
+        self.store = store
         self._rank = rank
         self._size = size
         self._seconds = min(timeout, _MAX_CHECK_SECONDS) + _GRACE_SECONDS
         self._keeper = keeper
         self._absent: list[int] | None = None if keeper is None or keeper == rank else [keeper]
         self.statuses: dict[int, str] = {}
-
-    @property
-    def store(self) -> StatusStore:
-        """The store; others may use the keys that are no numbers."""
-        return self._store
 
     def note(self, cause: Exception) -> None:
         """Remember why this rank's call has failed; later failures only follow from the first."""
@@ -108,15 +103,15 @@ class LivenessCheck:
 
     def _report(self) -> None:
         with suppress(RuntimeError):
-            self._store.set(str(self._rank), self.reason or self.statuses.get(self._rank, _FAILED))
+            self.store.set(str(self._rank), self.reason or self.statuses.get(self._rank, _FAILED))
 
     def _check(self, is_busy: bool) -> None:
         with suppress(RuntimeError):
             if self.reason:
                 return
-            store: Any = self._store
+            store: Any = self.store
             if is_busy and hasattr(store, "clone"):  # a thread waits in it for a new connection
-                self._store = store.clone()
+                self.store = store.clone()
                 self._report()
             self._absent = self._wait_for_others()
 
@@ -129,11 +124,11 @@ class LivenessCheck:
             elif time.monotonic() - one_left_since > _LAST_RANK_SECONDS:
                 break
             time.sleep(0.02)
-            for rank in [rank for rank in absent if self._store.check([str(rank)])]:
+            for rank in [rank for rank in absent if self.store.check([str(rank)])]:
                 absent.remove(rank)
                 if rank == self._keeper:  # if it now exits with the store, it is not the cause
                     self._absent = absent
-                text = self._store.get(str(rank)).decode(errors="replace")
+                text = self.store.get(str(rank)).decode(errors="replace")
                 if text != _FAILED and not text.startswith(_AT_ONCE):
                     self.reason = text
                     return absent

@@ -7,7 +7,6 @@ without it. Under Horovod and MPI, rounds do not use NCCL beside a node's collec
 from __future__ import annotations
 
 import ctypes
-import json
 import os
 from collections import Counter
 from collections.abc import Iterable
@@ -20,7 +19,7 @@ from torch.torch_version import TorchVersion
 
 from consensus_opt.log import warn
 from consensus_opt.transports import Transport
-from consensus_opt.transports.raise_on_all_ranks import gather_texts
+from consensus_opt.transports.raise_on_all_ranks import gather_json
 
 _MAY_HANG = "each GPU uses NCCL both inside its worker and between workers, so NCCL may hang"
 _SERIALIZES = "so NCCL's calls inside a worker wait for those between workers"
@@ -107,10 +106,7 @@ def warn_of_unordered_nccl(
     if any(p.is_cuda for p in parameters):
         faults[fault_of(is_ordered(), installed_versions())] = 1
     for level in levels:
-        texts = gather_texts(level, json.dumps(faults))
-        faults = Counter()
-        for text in texts:
-            faults.update(json.loads(text))
+        faults = sum(map(Counter, gather_json(level, faults)), Counter())
     if not any(level.rank for level in levels):
         for warning in describe(faults):
             _warn_once(warning)

@@ -201,7 +201,7 @@ def running_backends() -> dict[str, tuple[int, int]]:
     """Return the rank and the size that each initialised backend reports, by its name."""
     hvd, mpi = sys.modules.get("horovod.torch"), sys.modules.get("mpi4py.MPI")
     running = {}
-    if dist.is_available() and dist.is_initialized():
+    if dist.is_initialized():
         running["torch.distributed"] = dist.get_rank(), dist.get_world_size()
     if hvd is not None and hvd.is_initialized():
         running["Horovod"] = hvd.rank(), hvd.size()

@@ -46,7 +46,7 @@ def inside_workers(
         RuntimeError: On all ranks of the job, if those of a node cannot connect.
     """
     machines = gather_texts(world, machine())
-    if not dist.is_available() or any(len({machines[r] for r in each}) > 1 for each in workers):
+    if any(len({machines[r] for r in each}) > 1 for each in workers):
         return [world.split(workers) for _ in range(count)]
     ranks = next(each for each in workers if world.rank in each)
     rank = ranks.index(world.rank)

@@ -19,7 +19,7 @@ from typing import Any
 from consensus_opt.backends import threads
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.stores import CONNECT_SECONDS, LOOPBACK, listen, own_host
-from consensus_opt.transports.raise_on_all_ranks import gather_texts
+from consensus_opt.transports.raise_on_all_ranks import gather_json
 
 SILENT_SECONDS = 60.0
 """A rank counts as lost after this long a silence. One that is only busy says so every second."""
@@ -34,8 +34,7 @@ class Peers:
     def __init__(self, ranks: BackendTransport, answer: Callable[..., bytes]) -> None:
         self._listener = listen(own_host(ranks, range(ranks.size)) or LOOPBACK, 0)
         self._secret = secrets.token_hex()
-        own = json.dumps([*self._listener.getsockname()[:2], self._secret])
-        self._places = list(map(json.loads, gather_texts(ranks, own)))
+        self._places = gather_json(ranks, [*self._listener.getsockname()[:2], self._secret])
         threads.start(partial(self._accept, answer), "consensus-opt peers")
 
     def ask(self, rank: int, *request: Any) -> bytes:

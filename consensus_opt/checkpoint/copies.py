@@ -54,7 +54,7 @@ def take_access(new: Path, old: Path) -> bool:
             os.chown(new, owner, group)
     if new.stat().st_gid != wanted.st_gid:
         return False
-    with suppress(OSError, AttributeError):  # only Linux has the function
+    with suppress(OSError):  # it has none
         os.removexattr(new, _ACL)
     with suppress(OSError):
         shutil.copystat(old, new)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import socket
 from collections import Counter
 from collections.abc import Iterator
@@ -13,15 +12,12 @@ import torch
 from consensus_opt import __version__
 from consensus_opt.backends import launch_order
 from consensus_opt.backends.base import BackendTransport
-from consensus_opt.backends.launcher import disagreement, place
 from consensus_opt.backends.stores import machine
 from consensus_opt.cli import tcp
 from consensus_opt.cli.link import PAUSE, Link, measure
-from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
-from consensus_opt.verify.meeting import Rendezvous
+from consensus_opt.transports.raise_on_all_ranks import gather_json, gather_numbers
+from consensus_opt.verify.meeting import Rendezvous, find_launch
 
-THROUGH_HOROVOD = "Horovod"
-"""The backend if Horovod's own transport would carry the rounds."""
 _MEASURING = 120.0
 """Seconds that the measurements may take beside the timeout, which holds for each message."""
 
@@ -93,10 +89,7 @@ def examine(engine: str, timeout: float, pause: float = PAUSE) -> Findings | Non
 
     ``pause`` is the seconds for which the link is silent between two rounds.
     """
-    here = place()
-    if here and (doubt := disagreement()) and (here.size == 1 or here.variable != "WORLD_SIZE"):
-        raise ValueError(doubt)
-    if here is None or here.size == 1:
+    if (here := find_launch()) is None:
         raise ValueError(
             "check needs several ranks, and this process is alone; start it with the launcher and "
             "options of your training: torchrun ... -m consensus_opt check, deepspeed ... --module "
@@ -133,7 +126,6 @@ def _nodes(transport: BackendTransport) -> list[list[Rank]]:
     fault = launch_order.fault_of(launch_order.is_ordered(), found)
     own = Rank(transport.rank, host, machine(), str(gpu), versions, fault, tcp.settings())
     nodes: dict[str, list[Rank]] = {}
-    for text in gather_texts(transport, json.dumps(own)):
-        each = Rank(*json.loads(text))
+    for each in map(Rank._make, gather_json(transport, own)):
         nodes.setdefault(each.node, []).append(each)
     return [*nodes.values()]

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
-from dataclasses import replace
-from typing import NamedTuple
+from collections.abc import Callable
+from functools import partial
+from typing import Any
 
 import click
 
+from consensus_opt.backends import horovod_guards
 from consensus_opt.cli import advice, check, units
 from consensus_opt.cli.cluster import BASELINES, Cluster
 from consensus_opt.cli.link import PAUSE, Link
@@ -17,15 +19,14 @@ _ENGINES = click.Choice(list(BASELINES))
 _MAX_NODES = 16_384
 
 
-def _known(_context: click.Context, _option: click.Parameter, name: str | None) -> str | None:
-    if name is not None:
-        advice.kind_of(name)  # before the ranks meet
-    return name
+def _known(optimizer: str) -> str:
+    advice.kind_of(optimizer)  # it raises before the ranks meet
+    return optimizer
 
 
-_OPTIMIZER = click.option(
+_OPTIMIZER = units.option(
     "--optimizer",
-    callback=_known,
+    _known,
     help="Your optimizer: adam, sgd, muon, or a name such as lion.  [default: adam]",
 )
 _SHARDED = click.option("--sharded", is_flag=True, help="A node shards the model: FSDP, or ZeRO.")
@@ -33,22 +34,14 @@ _ELASTIC = click.option("--elastic", is_flag=True, help="Nodes may join and leav
 _CPU = click.option("--cpu", is_flag=True, help="The training runs on CPUs, and not on GPUs.")
 
 
-class _Job(NamedTuple):
-    """The flags that describe a training to both commands."""
-
-    sharded: bool
-    elastic: bool
-    cpu: bool
-
-    def check(self, engine: str) -> None:
-        if self.sharded and engine not in ("torch", "deepspeed"):
-            raise click.UsageError(
-                f"--sharded is for FSDP and ZeRO, and the engine is {engine}; write --engine torch "
-                "or --engine deepspeed, or leave --sharded out."
-            )
-
-    def on(self, cluster: Cluster) -> Cluster:
-        return replace(cluster, is_sharded=self.sharded, is_elastic=self.elastic, on_cpus=self.cpu)
+def _cluster(engine: str, sharded: bool, elastic: bool, cpu: bool) -> Callable[..., Cluster]:
+    """Return what makes a cluster with these flags from its nodes, its GPUs and its link."""
+    if sharded and engine not in ("torch", "deepspeed"):
+        raise click.UsageError(
+            f"--sharded is for FSDP and ZeRO, and the engine is {engine}; write --engine torch "
+            "or --engine deepspeed, or leave --sharded out."
+        )
+    return partial(Cluster, engine=engine, is_sharded=sharded, is_elastic=elastic, on_cpus=cpu)
 
 
 @click.command("plan", short_help="Recommend a method for a link that you describe.")
@@ -61,19 +54,21 @@ class _Job(NamedTuple):
 @_ELASTIC
 @_CPU
 @_OPTIMIZER
-@click.option("--params", required=True, help="Trainable parameters: 124M")
-@click.option("--bandwidth", required=True, help="Bandwidth of a node's link: 10Gbit")
-@click.option("--latency", default="50us", show_default=True, help="One-way latency.")
-@click.option("--step-time", required=True, help="Time of a training step on one node: 250ms")
+@units.option("--params", units.count, required=True, help="Trainable parameters: 124M")
+@units.option(
+    "--bandwidth", units.bandwidth, required=True, help="Bandwidth of a node's link: 10Gbit"
+)
+@units.option("--latency", units.duration, default="50us", help="One-way latency.")
+@units.option("--step-time", units.duration, required=True, help="A step's time on one node: 250ms")
 def show_plan(
     nodes: int,
     gpus: int,
-    engine: str,
-    sharded: bool,
-    elastic: bool,
-    cpu: bool,
+    params: int,
+    bandwidth: float,
+    latency: float,
+    step_time: float,
     optimizer: str | None,
-    **texts: str,
+    **flags: Any,
 ) -> None:
     """Compute a bound on each method's step, and show how to start the best.
 
@@ -83,30 +78,25 @@ def show_plan(
         consensus-opt plan --nodes 2 --gpus 8 --bandwidth 1Gbit \\
             --params 25.6M --step-time 70ms --optimizer sgd
     """  # noqa: D301
-    link = units.bandwidth(texts["bandwidth"]), units.duration(texts["latency"])
-    params = units.count(texts["params"])
-    step = units.duration(texts["step_time"])
-    job = _Job(sharded, elastic, cpu)
-    job.check(engine)
-    cluster = Cluster(nodes, gpus, *link, engine)
-    click.echo(advice.advise(job.on(cluster), params, step, optimizer))
+    cluster = _cluster(**flags)(nodes, gpus, bandwidth, latency)
+    click.echo(advice.advise(cluster, params, step_time, optimizer))
 
 
 @click.command("check", short_help="Measure the link between nodes, and recommend a method.")
-@click.option("--params", help="Trainable parameters, for the plan: 124M")
-@click.option("--step-time", help="Time of a training step on one node, for the plan: 250ms")
+@units.option("--params", units.count, help="Trainable parameters, for the plan: 124M")
+@units.option("--step-time", units.duration, help="A step's time on one node, for the plan: 250ms")
 @click.option("--engine", type=_ENGINES, help="What your script uses.  [default: by the launcher]")
 @_SHARDED
 @_ELASTIC
 @_CPU
 @_OPTIMIZER
-@click.option("--timeout", default="30s", show_default=True, help="Time to wait for other ranks.")
+@units.option("--timeout", units.duration, default="30s", help="Time to wait for other ranks.")
 def show_check(
-    params: str | None,
-    step_time: str | None,
+    params: int | None,
+    step_time: float | None,
     engine: str | None,
     optimizer: str | None,
-    timeout: str,
+    timeout: float,
     **flags: bool,
 ) -> None:
     """Check that a job's ranks connect, measure their link, and recommend a method.
@@ -123,37 +113,29 @@ def show_check(
     """  # noqa: D301
     if bool(params) != bool(step_time):
         raise click.UsageError("A plan needs both --params and --step-time; give both or neither.")
-    model = (units.count(params), units.duration(step_time)) if params and step_time else None
     engine = engine or meeting.engine_of_launcher()
-    job = _Job(**flags)
-    job.check(engine)
-    pause = model[1] if model else PAUSE
-    if (found := check.examine(engine, units.duration(timeout), pause)) is not None:
-        click.echo(f"{found.describe()}\n\n{_plan(found, engine, job, model, optimizer)}")
-
-
-def _plan(
-    found: check.Findings,
-    engine: str,
-    job: _Job,
-    model: tuple[int, float] | None,
-    optimizer: str | None,
-) -> str:
+    make_cluster = _cluster(engine, **flags)
+    if (found := check.examine(engine, timeout, step_time or PAUSE)) is None:
+        return
     link = found.link or Link(math.inf, 0.0)
-    nodes, gpus = len(found.nodes), len(found.nodes[0])
-    measured = link.bandwidth, link.latency, engine
-    through_horovod = found.backend == check.THROUGH_HOROVOD
-    cluster = job.on(Cluster(nodes, gpus, *measured, through_horovod=through_horovod))
+    measured = len(found.nodes), len(found.nodes[0]), link.bandwidth, link.latency
+    cluster = make_cluster(*measured, through_horovod=found.backend == horovod_guards.BACKEND)
     if cluster.nodes == 1:
-        return advice.one_node(cluster)
-    if not found.has_equal_blocks():
-        return "There is no plan for this layout of ranks: see the warning."
-    if model is not None:
-        return advice.advise(cluster, *model, optimizer)
+        plan = advice.one_node(cluster)
+    elif not found.has_equal_blocks():
+        plan = "There is no plan for this layout of ranks: see the warning."
+    elif params and step_time:
+        plan = advice.advise(cluster, params, step_time, optimizer)
+    else:
+        plan = _how_to_plan(cluster, flags, optimizer)
+    click.echo(f"{found.describe()}\n\n{plan}")
+
+
+def _how_to_plan(cluster: Cluster, flags: dict[str, bool], optimizer: str | None) -> str:
     lines = [
-        f"consensus-opt plan --nodes {cluster.nodes} --gpus {cluster.gpus} --engine {engine}"
-        + "".join(f" --{flag}" for flag, is_set in job._asdict().items() if is_set),
-        f"--bandwidth {8e-6 * link.bandwidth:.1f}Mbit --latency {1e6 * link.latency:.1f}us",
+        f"consensus-opt plan --nodes {cluster.nodes} --gpus {cluster.gpus} "
+        f"--engine {cluster.engine}" + "".join(f" --{flag}" for flag in flags if flags[flag]),
+        f"--bandwidth {8e-6 * cluster.bandwidth:.1f}Mbit --latency {1e6 * cluster.latency:.1f}us",
         "--params 124M --step-time 500ms" + f" --optimizer {optimizer}" * bool(optimizer),
     ]
     command = " \\\n        ".join(lines)

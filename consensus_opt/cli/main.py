@@ -15,7 +15,6 @@ from consensus_opt.cli import doctor, units
 from consensus_opt.cli.cluster_commands import show_check, show_plan
 from consensus_opt.cli.report.command import show_report
 from consensus_opt.cli.verify import verify
-from consensus_opt.errors import positive
 from consensus_opt.prefix.command import run
 
 
@@ -49,15 +48,9 @@ def command() -> None:
 
 @command.command("store", short_help="Serve the rendezvous store of an elastic job.")
 @click.argument("address", default="127.0.0.1:29511")
-@click.option(
-    "--nodes",
-    type=click.IntRange(1),
-    default=1,
-    show_default=True,
-    help="Nodes to wait for.",
-)
-@click.option("--silence", default="5s", show_default=True, help="Heartbeat timeout of a node.")
-def serve_store(address: str, nodes: int, silence: str) -> None:
+@click.option("--nodes", type=click.IntRange(1), default=1, help="Nodes to wait for.  [default: 1]")
+@units.option("--silence", units.duration, default="5s", help="Heartbeat timeout of a node.")
+def serve_store(address: str, nodes: int, silence: float) -> None:
     """Serve the rendezvous store for the nodes of one elastic job.
 
     It listens on ADDRESS alone, 127.0.0.1:29511 if none is given. It admits only nodes with the
@@ -71,24 +64,19 @@ def serve_store(address: str, nodes: int, silence: str) -> None:
             f"each node needs the same secret as this store, which has it in {secret.source()}"
         )
 
-    store.serve(
-        store.Address.parse(address),
-        store.Settings(nodes, positive(units.duration(silence), "--silence", "--silence 5s")),
-        announce,
-    )
+    store.serve(store.Address.parse(address), store.Settings(nodes, silence), announce)
 
 
 @command.command("doctor", short_help="Show which backends and kernels work on this node.")
-@click.option("--timeout", default="60s", show_default=True, help="Time limit for each import.")
-def show_doctor(timeout: str) -> int:
+@units.option("--timeout", units.duration, default="60s", help="Time limit for each import.")
+def show_doctor(timeout: float) -> int:
     """Show which backends and kernels work here, and how to install the others.
 
     Only torch is required. The exit status is 1 if something that is installed does not load.
     """
     broken = False
-    seconds = units.duration(timeout)
-    kernels = doctor.cpu_kernels(seconds)
-    for backend in chain(doctor.examine(seconds), [kernels]):
+    kernels = doctor.cpu_kernels(timeout)
+    for backend in chain(doctor.examine(timeout), [kernels]):
         click.echo(backend.describe())
         broken |= backend.state == "broken"
     for lock in doctor.locks():

@@ -5,9 +5,14 @@ Ambiguous input is refused: a factor of 8 or of 1000 in a plan is easy to miss.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
+from typing import Any, TypeVar
 
+import click
 from quantiphy import InvalidNumber, Quantity
+
+Command = TypeVar("Command", bound=Callable[..., Any])
 
 _BYTES = dict.fromkeys(("bit", "bit/s", "b/s", "bps"), 1 / 8) | {"B": 1.0, "B/s": 1.0}
 _SECONDS = {"": 1.0, "s": 1.0}
@@ -28,6 +33,15 @@ def bandwidth(text: str) -> float:
 def duration(text: str) -> float:
     """Return seconds: "50us", "250ms", "0.25s", "0.25"."""
     return _read(text, _SECONDS, "50us or 0.25", least=1e-12)
+
+
+def option(name: str, read: Callable[[str], object], **more: Any) -> Callable[[Command], Command]:
+    """Declare an option that ``read`` converts; unlike click's ``type=``, this keeps its error."""
+
+    def convert(_context: click.Context, _option: click.Parameter, text: str | None) -> object:
+        return None if text is None else read(text)
+
+    return click.option(name, callback=convert, show_default=True, **more)
 
 
 def scaled(value: float, unit: str) -> str:

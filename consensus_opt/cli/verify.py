@@ -6,7 +6,6 @@ import click
 
 from consensus_opt.cli import units
 from consensus_opt.cli.cluster import BASELINES
-from consensus_opt.errors import positive
 from consensus_opt.optimizer.choices import Choices
 from consensus_opt.patching import patched
 
@@ -18,8 +17,8 @@ from consensus_opt.patching import patched
     help="What your script uses.  [default: all that the launch allows]",
 )
 @click.option("--only", multiple=True, metavar="TEXT", help="Run the rows with TEXT in their name.")
-@click.option("--timeout", default="60s", show_default=True, help="Time limit of each training.")
-def verify(engine: str | None, only: tuple[str, ...], timeout: str) -> int:
+@units.option("--timeout", units.duration, default="60s", help="Time limit of each training.")
+def verify(engine: str | None, only: tuple[str, ...], timeout: float) -> int:
     """Check that training computes the right numbers on this cluster.
 
     Start it with the launcher and the options of your training:
@@ -34,9 +33,8 @@ def verify(engine: str | None, only: tuple[str, ...], timeout: str) -> int:
     """  # noqa: D301
     from consensus_opt.verify import job, rows, table
 
-    seconds = positive(units.duration(timeout), "--timeout", "--timeout 60s")
     selected = rows.select(only)
     # Some rows give each rank other targets on purpose, and compare streaming with its reference.
-    with patched(Choices, falls_back=False), job.connect(engine, seconds) as connected:
+    with patched(Choices, falls_back=False), job.connect(engine, timeout) as connected:
         has_passed = table.run(connected, selected)
     return 0 if has_passed else 1

@@ -26,15 +26,16 @@ from typing import Any
 import torch
 
 from consensus_opt.elastic import schema
-from consensus_opt.elastic.membership import LOG, Membership, Watched
+from consensus_opt.elastic.membership import Membership, Watched
 from consensus_opt.elastic.roster import Progress, Record, Roster, View, Wish
 from consensus_opt.elastic.store import Address
 from consensus_opt.elastic.transport import MemberTransport
 from consensus_opt.elastic.waiter import Interrupted
 from consensus_opt.errors import NotFiniteError, PeerError, RankMismatchError
+from consensus_opt.log import LOG
 from consensus_opt.rounds.agreement.handshake import fingerprint
 from consensus_opt.transports.hierarchical import HierarchicalTransport
-from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
+from consensus_opt.transports.raise_on_all_ranks import gather_json, gather_numbers
 from consensus_opt.transports.transport import SoloTransport, Transport
 
 _ATTEMPTS = 5
@@ -169,9 +170,7 @@ class Job:
 
     def share(self, value: Any) -> Any:
         """Return the value of this node's first rank."""
-        if self.local.size == 1:
-            return value
-        return json.loads(gather_texts(self.local, json.dumps(value))[0])
+        return value if self.local.size == 1 else gather_json(self.local, value)[0]
 
     # ------------------------------------------------------------------ a rendezvous
 

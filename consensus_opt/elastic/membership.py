@@ -18,9 +18,8 @@ from consensus_opt.elastic.schema import Malformed
 from consensus_opt.elastic.secret import SecretError
 from consensus_opt.elastic.store import Address, Client, Settings
 from consensus_opt.elastic.waiter import Interrupted, Waiter
-from consensus_opt.log import get_logger
+from consensus_opt.log import LOG
 
-LOG = get_logger("consensus_opt.elastic")
 _BEATS = 10
 """A node sends at least this many heartbeats in the time after which it would count as dead."""
 _LONGEST_PAUSE = 0.5

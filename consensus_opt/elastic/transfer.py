@@ -24,7 +24,7 @@ from consensus_opt.elastic.waiter import Interrupted
 from consensus_opt.errors import PeerError
 from consensus_opt.rounds.agreement.handshake import fingerprint
 from consensus_opt.rounds.parameters import Named
-from consensus_opt.transports.raise_on_all_ranks import gather_texts
+from consensus_opt.transports.raise_on_all_ranks import gather_json, gather_texts
 from consensus_opt.transports.tensors import can_be_averaged
 from consensus_opt.transports.transport import SoloTransport, Transport
 
@@ -209,8 +209,8 @@ class Receiver:
         manifest = self._manifest
         lists = manifest.tensors, manifest.model
         shards = fingerprint(str([[e.nbytes for e in each if e.is_sharded] for each in lists]))
-        own = json.dumps([manifest.error, self._malformed, shards])
-        errors, faults, layouts = zip(*map(json.loads, gather_texts(self._local, own)), strict=True)
+        own = manifest.error, self._malformed, shards
+        errors, faults, layouts = zip(*gather_json(self._local, own), strict=True)
         if any(errors):
             return TypeError(max(errors))
         if is_complete and len(set(layouts)) > 1:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from typing import Any
 
 import torch
 
@@ -59,6 +61,11 @@ def gather_texts(transport: Transport, text: str) -> list[str]:
     padded = torch.nn.functional.pad(data, (0, longest - len(data)))
     rows = transport.gather(padded.expand(*transport.batch, longest).contiguous())
     return [bytes(row).rstrip(b"\0").decode() for row in rows.tolist()]
+
+
+def gather_json(transport: Transport, value: object) -> list[Any]:
+    """All-gather a value that JSON can hold; a tuple arrives as a list."""
+    return list(map(json.loads, gather_texts(transport, json.dumps(value))))
 
 
 def check_equally_many(shards: Transport, tensors: int, what: str) -> None:

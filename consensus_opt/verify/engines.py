@@ -9,6 +9,8 @@ from typing import Any, NamedTuple, TypeAlias
 import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer, QuantizedState, quantized_hook
@@ -77,9 +79,6 @@ def hook(job: VerifyJob, task: Task) -> Trained:
 
 def fsdp2(job: VerifyJob, task: Task) -> Trained:
     """Train with each layer sharded over the ranks of a worker."""
-    from torch.distributed.device_mesh import init_device_mesh
-    from torch.distributed.fsdp import fully_shard
-
     from consensus_opt.integrations import fsdp
 
     if "mesh" not in job.connections:

@@ -6,6 +6,7 @@ import json
 import logging
 import os
 import platform
+import resource
 import socket
 import sys
 import warnings
@@ -22,12 +23,12 @@ import torch
 import consensus_opt
 from consensus_opt.backends.failure_detection import brief
 from consensus_opt.backends.launch_order import installed_versions
-from consensus_opt.backends.launcher import disagreement, local_rank, place
+from consensus_opt.backends.launcher import local_rank, place
 from consensus_opt.backends.stores import machine
-from consensus_opt.rounds.monitoring.run_log import LOG
+from consensus_opt.log import LOG
 from consensus_opt.transports import SoloTransport, Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
-from consensus_opt.verify.meeting import Rendezvous, engine_of_launcher
+from consensus_opt.verify.meeting import Rendezvous, engine_of_launcher, find_launch
 from consensus_opt.verify.roll_call import RollCall
 
 COMPILE_SECONDS = 240.0
@@ -114,12 +115,9 @@ class VerifyJob:
 @contextmanager
 def connect(engine: str | None, timeout: float) -> Iterator[VerifyJob]:
     """Connect the ranks as ``check`` does, if there are several; collective."""
-    launch = place()
-    doubt = disagreement()
-    if launch and doubt and (launch.size == 1 or launch.variable != "WORLD_SIZE"):
-        raise ValueError(doubt)
+    launch = find_launch()
     LOG.setLevel(logging.WARNING)  # otherwise each training logs its start and its summary
-    if launch is None or launch.size == 1:
+    if launch is None:
         yield VerifyJob(_device(), timeout)
         return
 
@@ -167,12 +165,9 @@ def _device() -> torch.device:
 
 def _allow_more_sockets() -> None:
     """Raise the limit of open files, since each gloo group has a socket for each of its ranks."""
-    if sys.platform == "linux":
-        import resource
-
-        _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-        with suppress(ValueError, OSError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(ValueError, OSError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
 def versions(device: torch.device) -> str:

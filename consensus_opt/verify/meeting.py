@@ -1,4 +1,4 @@
-"""The ranks of ``check`` connect as those of a training would, or report why they cannot.
+"""The ranks of ``check`` and ``verify`` connect as those of a training would, or say why not.
 
 Backends wait for a peer inside calls that Python cannot interrupt, some with no timeout. So a
 timer prints the message and ends the process.
@@ -12,9 +12,10 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
+from functools import partial
 from typing import Any, NoReturn
 
 import psutil
@@ -24,7 +25,7 @@ import torch.distributed as dist
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.failure_detection import NCCL_ADVICE, brief
-from consensus_opt.backends.launcher import LaunchInfo, local_rank
+from consensus_opt.backends.launcher import LaunchInfo, disagreement, local_rank, place
 from consensus_opt.backends.node import LOOPBACK_ADVICE, inside_workers
 from consensus_opt.backends.rendezvous import init_process_group, serve_meeting
 from consensus_opt.backends.stores import INTERFACE_VARIABLES, meet, own_address_toward
@@ -34,6 +35,7 @@ from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_t
 _TORCH: Any = dist
 _GRACE = 3.0
 """Grace period in seconds for the backend's own error, which is more specific than the timer's."""
+_STDERR = 2
 _COMMANDS = {
     "horovod": "horovodrun --network-interface {0}",
     "mpi": "mpirun --mca btl_tcp_if_include {0}",
@@ -45,6 +47,28 @@ def engine_of_launcher() -> str:
     if "HOROVOD_RANK" in os.environ:  # over MPI, horovodrun looks like mpirun
         return "horovod"
     return "deepspeed" if "CROSS_RANK" in os.environ else "torch"
+
+
+def find_launch() -> LaunchInfo | None:
+    """Return this rank's place among several, or None if it is alone; raise if that is in doubt."""
+    here = place()
+    if here and (doubt := disagreement()) and (here.size == 1 or here.variable != "WORLD_SIZE"):
+        raise ValueError(doubt)
+    return here if here and here.size > 1 else None
+
+
+@contextmanager
+def time_limit(seconds: float, end_process: Callable[[], NoReturn]) -> Iterator[None]:
+    """End the process from another thread if the block takes longer."""
+    timer = threading.Timer(seconds, end_process)
+    timer.start()
+    # The timer cannot run while a backend holds the GIL.
+    faulthandler.dump_traceback_later(seconds + 4 * _GRACE, file=_STDERR, exit=True)
+    try:
+        yield
+    finally:
+        timer.cancel()
+        faulthandler.cancel_dump_traceback_later()
 
 
 class Rendezvous:
@@ -120,20 +144,13 @@ class Rendezvous:
             os._exit(1)
 
         late = f"no answer within {self._timeout:g} s (--timeout)"
-        timer = threading.Timer(self._timeout + busy + _GRACE, fail, [late])
-        timer.start()
-        # The timer cannot run while a backend holds the GIL.
-        faulthandler.dump_traceback_later(self._timeout + busy + 4 * _GRACE, exit=True)
         try:
-            yield
+            with time_limit(self._timeout + busy + _GRACE, partial(fail, late)):
+                yield
         except ImportError as error:
             raise ValueError(str(error)) from error
         except (RuntimeError, OSError, ValueError) as error:
-            timer.cancel()
             fail(brief(error.__cause__ or error))
-        finally:
-            timer.cancel()
-            faulthandler.cancel_dump_traceback_later()
 
     def _wait_for_ranks(self) -> str:
         """Wait for all ranks at the store, to tell an absent rank from a wrong interface.

@@ -18,7 +18,7 @@ from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import patched
 from consensus_opt.prefix import command as run_command
 from consensus_opt.prefix import patches
-from consensus_opt.transports.raise_on_all_ranks import gather_texts
+from consensus_opt.transports.raise_on_all_ranks import gather_json
 from consensus_opt.verify.job import VerifyJob
 
 STEPS = 16
@@ -40,8 +40,7 @@ def check_command(job: VerifyJob) -> str:
     if ("options", uses_horovod) in job.connections:
         return ""
     options, fault = _try_command(job, uses_horovod) if local_rank() == 0 else ("", "")
-    texts = gather_texts(job.world, json.dumps([options, fault]))
-    of_ranks, faults = zip(*map(json.loads, texts), strict=True)
+    of_ranks, faults = zip(*gather_json(job.world, [options, fault]), strict=True)
     if not any(faults):
         job.connections["options"] = job.connections["options", uses_horovod] = max(of_ranks)
     return fault

@@ -6,7 +6,6 @@ shared file system. Their calls are collective, but see ``may_look_alone``.
 
 from __future__ import annotations
 
-import json
 import math
 import tempfile
 from contextlib import nullcontext
@@ -14,17 +13,21 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.distributed.checkpoint import state_dict as dcp
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 from consensus_opt.backends.stores import machine
 from consensus_opt.integrations.deepspeed import consensus_of, library
 from consensus_opt.patching import patched
 from consensus_opt.transports import plain_values
-from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
+from consensus_opt.transports.raise_on_all_ranks import gather_json, gather_numbers
 from consensus_opt.verify import engines, zero
 from consensus_opt.verify.job import VerifyJob
 from consensus_opt.verify.model import CPU, LOSS_SCALE, PASSES, Model, Task
 
 _WRITTEN_STEP = 7
+_FULL = dcp.StateDictOptions(full_state_dict=True)
 
 
 class ModelWithBuffers(Model):
@@ -134,36 +137,26 @@ class FullyShardedScript(Script):
     may_look_alone = False
 
     def _distribute(self) -> nn.Module:
-        from torch.distributed.device_mesh import init_device_mesh
-        from torch.distributed.fsdp import fully_shard
-
         mesh = init_device_mesh(self._job.device.type, (self._job.world.size,))
         for module in *self.model.layers, self.model:
             fully_shard(module, mesh=mesh)
         return self.model
 
     def _state_dict(self) -> dict[str, Any]:
-        from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
-
-        return get_model_state_dict(self.model, options=StateDictOptions(full_state_dict=True))
+        return dcp.get_model_state_dict(self.model, options=_FULL)
 
     def save(self) -> Any:
-        from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict
-
-        options = StateDictOptions(full_state_dict=True)
-        states = get_state_dict(self.model, self.optimizer, options=options)
+        states = dcp.get_state_dict(self.model, self.optimizer, options=_FULL)
         return from_rank_0(self._job, [*states, self._scaler.state_dict()])
 
     def load(self, checkpoint: Any) -> None:
-        from torch.distributed.checkpoint.state_dict import StateDictOptions, set_state_dict
-
-        model, optimizer, scaler = checkpoint
-        set_state_dict(
+        model, inner, scaler = checkpoint
+        dcp.set_state_dict(
             self.model,
             self.optimizer,
             model_state_dict=model,
-            optim_state_dict=optimizer,
-            options=StateDictOptions(full_state_dict=True),
+            optim_state_dict=inner,
+            options=_FULL,
         )
         self._scaler.load_state_dict(scaler)
 
@@ -240,8 +233,8 @@ class DeepSpeedScript(Script):
 
     def save(self) -> Any:
         own = tempfile.TemporaryDirectory(prefix="consensus-opt-verify-")
-        texts = gather_texts(self._job.world, json.dumps([machine(), own.name]))
-        folder = next(name for node, name in map(json.loads, texts) if node == machine())
+        places = gather_json(self._job.world, [machine(), own.name])
+        folder = next(name for node, name in places if node == machine())
         self.module.save_checkpoint(folder)
         return folder, own  # the folder is removed with that object
 

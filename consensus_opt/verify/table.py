@@ -19,6 +19,7 @@ from typing import NamedTuple, NoReturn, TypeAlias
 from consensus_opt.backends.failure_detection import brief
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 from consensus_opt.verify.job import COMPILE_SECONDS, VerifyJob, versions
+from consensus_opt.verify.meeting import time_limit
 from consensus_opt.verify.ranks import name_hosts, ranks_with
 from consensus_opt.verify.roll_call import on_sigterm
 
@@ -164,18 +165,11 @@ class _Attempt:
 
     @contextmanager
     def _limit(self, name: str, seconds: float, fault: str) -> Iterator[None]:
-        """End the job from another thread, because Python cannot interrupt a backend's wait."""
-        timer = threading.Timer(seconds, self._end_job, [name, fault])
-        timer.start()
-        # The timer cannot run while a backend holds the GIL.
-        faulthandler.dump_traceback_later(seconds + 4 * _GRACE, file=_STDERR, exit=True)
+        """End the job if the block takes too long, or if the launcher ends it."""
         has_peers = self._job.world.size > 1
-        try:
-            with on_sigterm(partial(self._when_terminated, name)) if has_peers else nullcontext():
-                yield
-        finally:
-            timer.cancel()
-            faulthandler.cancel_dump_traceback_later()
+        watching = on_sigterm(partial(self._when_terminated, name)) if has_peers else nullcontext()
+        with time_limit(seconds, partial(self._end_job, name, fault)), watching:
+            yield
 
     def _when_terminated(self, name: str) -> NoReturn:
         """Name a rank that has died, for which the launcher now ends the others."""

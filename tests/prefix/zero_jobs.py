@@ -221,7 +221,7 @@ def quantized() -> None:
 
 def simulated_memory(size: int) -> Any:
     """Let the node seem to have this many bytes, to rank 1 alone."""
-    from consensus_opt.backends.main_memory import MainMemory  # plain jobs import nothing of ours
+    from consensus_opt.backends.memory import MainMemory  # plain jobs import nothing of ours
     from consensus_opt.prefix.deepspeed import memory
 
     seen = size if RANK == 1 else 10**12

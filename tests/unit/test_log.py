@@ -16,7 +16,7 @@ exec(open({path!r}).read(), ours := {{}})
 log = logging.getLogger("consensus_opt")
 {setup}
 ours["LOG"].info("a line of 5 µs")
-ours["get_logger"]("consensus_opt.elastic").warning("an event")
+ours["LOG"].warning("an event")
 for _ in range(2):
     ours["warn"]("a warning of 5 µs")
 print("the end")

@@ -316,11 +316,7 @@ class GradientAverager:
     def _all_reduce(self, names: object, flat: Tensor, views: object) -> list[Pending]:
         """Start to average a bucket in full precision; it has the form of ``Reduction.start``."""
         message_size = max(1, self.transport.bucket_bytes // flat.itemsize)
-        started = []
-        for part in torch.split(flat, message_size):
-            pending = self.transport.start_mean(part, part)
-            started.append(pending)
-        return started
+        return [self.transport.start_mean(part, part) for part in torch.split(flat, message_size)]
 
     def _fill(self, parameters: list[Tensor], most_values: float) -> list[PredictedBucket]:
         found = fill({p: p for p in parameters}, self.transport.bucket_bytes, most_values)

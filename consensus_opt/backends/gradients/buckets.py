@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Generic, NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor
@@ -26,13 +25,6 @@ class Layout(NamedTuple):
     dtype: torch.dtype
     device: torch.device
     shape: torch.Size
-
-
-class _Copied(NamedTuple):
-    """A gradient, and its version counter at the time when a bucket copied it."""
-
-    gradient: Tensor | None
-    version: int
 
 
 class Bucket:
@@ -84,10 +76,10 @@ class PredictedBucket(Bucket):
         self.parameters = parameters
         self.nbytes = sum(p.nbytes for p in parameters)
         self._layouts = list(map(_layout, parameters))
-        self._read: list[_Copied] = []
+        self._read: list[tuple[Tensor | None, int]] = []  # each gradient, with its version then
 
     def start(self, gradients: Sequence[Tensor | None], reduce: Reduce) -> None:
-        self._read = [_Copied(each, version(each)) for each in gradients]
+        self._read = [(each, version(each)) for each in gradients]
         super().start(gradients, reduce)
 
     def still_current(self) -> Iterator[Tensor]:
@@ -111,14 +103,6 @@ class PredictedBucket(Bucket):
                 p.grad = view.to_sparse(sparse_dims[p]) if sparse_dims[p] else view.clone()
 
 
-@dataclass
-class _OpenBucket(Generic[Key]):
-    """The tensors that :func:`fill` has put into a bucket so far."""
-
-    keys: list[Key] = field(default_factory=list)
-    size: int = 0
-
-
 def fill(
     tensors: Mapping[Key, Tensor], most_bytes: int, most_values: float = torch.inf
 ) -> Iterator[list[Key]]:
@@ -126,23 +110,19 @@ def fill(
 
     A bucket has one dtype and one device. A tensor above the limits gets a bucket of its own.
     """
-    open_buckets: dict[object, _OpenBucket[Key]] = {}
+    open_buckets: dict[object, tuple[list[Key], int]] = {}  # their keys, and their sizes
     for key, tensor in tensors.items():
         layout = _layout(tensor)
         kind = (layout.dtype, layout.device)
         limit = min(most_bytes // layout.dtype.itemsize, most_values)
         # Removing and reinserting it keeps the open buckets in the order of their last tensors.
-        bucket = open_buckets.pop(kind, None)
-        if bucket is None:
-            bucket = _OpenBucket()
-        elif bucket.size + tensor.numel() > limit:
-            yield bucket.keys
-            bucket = _OpenBucket()
-        bucket.keys.append(key)
-        bucket.size += tensor.numel()
-        open_buckets[kind] = bucket
-    for remaining in open_buckets.values():
-        yield remaining.keys
+        keys, size = open_buckets.pop(kind, ([], 0))
+        if keys and size + tensor.numel() > limit:
+            yield keys
+            keys, size = [], 0
+        keys.append(key)
+        open_buckets[kind] = keys, size + tensor.numel()
+    yield from (keys for keys, _ in open_buckets.values())
 
 
 def _layout(parameter: Tensor) -> Layout:

@@ -72,7 +72,7 @@ class Exits:
             self._receives[peer] = world.Irecv(self._theirs[peer], peer, _EXITED)
         # MPI_Finalize begins by deleting the attributes of this communicator.
         mpi.COMM_SELF.Set_attr(mpi.Comm.Create_keyval(delete_fn=self._announce), None)
-        can_ping = os.name == "posix" and signal.getsignal(signal.SIGURG) == signal.SIG_DFL
+        can_ping = signal.getsignal(signal.SIGURG) == signal.SIG_DFL
         is_main = current_thread() is main_thread()
         if can_ping and is_main and mpi.Query_thread() == mpi.THREAD_MULTIPLE:
             signal.signal(signal.SIGURG, self._note_alive)
@@ -128,7 +128,7 @@ class Exits:
                 sys.stderr.flush()
                 with self._lock:
                     misses_peer = isinstance(error[1], PeerError) and self._exited()
-                if misses_peer and os.name == "posix":
+                if misses_peer:
                     self._exit_after_peer()
                 else:
                     self._mpi.COMM_WORLD.Abort(1)

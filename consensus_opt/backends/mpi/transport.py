@@ -32,7 +32,6 @@ _FAILED = 32767  # an unusual one, because it may be used on the user's communic
 _MAX_STATUS_BYTES = 1024
 _SPIN_SECONDS = 0.01
 _PAUSES = (2e-5, 1e-3)
-_yield_cpu = getattr(os, "sched_yield", lambda: time.sleep(0))
 _ABANDONED: list[object] = []
 """Nobody waits for these, but MPI may still write into their buffers, which must not be freed."""
 
@@ -212,7 +211,7 @@ class MPITransport(BackendTransport):
         while not MPI.Request.Testall(requests):
             waited = time.monotonic() - start
             if waited < _SPIN_SECONDS:
-                _yield_cpu()
+                os.sched_yield()
                 continue
             if waited > self.timeout:
                 raise TimeoutError(f"MPI did not complete the call in {self.timeout:g} s")

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 from quantiphy import Quantity
 
-from consensus_opt.backends.main_memory import main_memory
+from consensus_opt.backends.memory import main_memory
 from consensus_opt.backends.stores import machine
 from consensus_opt.integrations.autopatch.block import at
 from consensus_opt.integrations.deepspeed import config as configuration

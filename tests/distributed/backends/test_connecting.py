@@ -109,7 +109,7 @@ def come_late(rank: int) -> str:
     if rank == 0:
         gloo = transport._group._get_backend(torch.device("cpu"))
         gloo._set_default_timeout(timedelta(seconds=0.2))
-    while rank == 1 and not transport._liveness._store.check(["0"]):
+    while rank == 1 and not transport._liveness.store.check(["0"]):
         time.sleep(0.01)
     failure_detection._LAST_RANK_SECONDS = 20
     with pytest.raises(PeerError) as raised:

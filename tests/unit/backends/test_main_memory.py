@@ -5,15 +5,15 @@ from pathlib import Path
 import psutil
 import pytest
 
-from consensus_opt.backends import main_memory
+from consensus_opt.backends import memory
 
 
 def test_a_limit_bounds_the_total_and_what_is_free(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(main_memory, "_CGROUPS", [(tmp_path / "memory.max", "anon")])
+    monkeypatch.setattr(memory, "_CGROUPS", [(tmp_path / "memory.max", "anon")])
     (tmp_path / "memory.stat").write_text("anon_thp 7\nanon 300\nfile 500\n")
     (tmp_path / "memory.max").write_text("max\n")
-    assert main_memory.main_memory().total == psutil.virtual_memory().total
+    assert memory.main_memory().total == psutil.virtual_memory().total
     (tmp_path / "memory.max").write_text("1000\n")
-    assert main_memory.main_memory() == (1000, 700)
+    assert memory.main_memory() == (1000, 700)

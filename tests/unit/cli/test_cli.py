@@ -107,9 +107,6 @@ def test_numbers_are_written_with_a_prefix(value: float, unit: str, text: str) -
     assert units.scaled(value, unit) == text
 
 
-# plan
-
-
 # Mistakes
 
 
