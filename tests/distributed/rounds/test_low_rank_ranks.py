@@ -77,8 +77,12 @@ def as_nodes(rank: int) -> None:
     if transport.size == 2:  # then a rank computes only the factors in its shard of the message
         alone = partial(ConsensusOptimizer, transport=transport.across)
         shapes = [(side, 128) for side in range(64, 256, 32)]
-        found, expected = (Run(METHODS[0], (w, rank // 2), shapes).train(6) for w in (wrap, alone))
-        assert torch.equal(found.values(), expected.values())
+        values = []
+        for each in wrap, alone:
+            run = Run(METHODS[0], (each, rank // 2), shapes).train(6)
+            assert_one_reference(run.optimizer)  # it also ends the round, as both use one group
+            values.append(run.values())
+        assert torch.equal(*values)
 
 
 @pytest.mark.parametrize("nodes", [2, 3])
