@@ -12,7 +12,7 @@ from benchmarks import network
 from benchmarks.common import cifar, store
 from benchmarks.quality import ablations, real, rows, tables
 from benchmarks.quality.runs import DDP, recipe, train
-from benchmarks.quality.tasks import TASKS
+from benchmarks.quality.tasks import TASKS, UNTUNED
 from consensus_opt import Method
 
 _LINE = "{task}, {workers} workers, {method}, seed {seed}: loss {loss}"
@@ -33,6 +33,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         runs = store.extend(options, real.train, calls, f"{_LINE} on real ranks")
     print(tables.defaults(runs, options.seeds), end="\n\n")
     print(tables.of_auto(runs, options.seeds), end="\n\n")
+    print(tables.untuned(runs, options.seeds), end="\n\n")
     print(tables.of_low_rank(runs, options.seeds), end="\n\n")
     print(tables.variants(runs, options.seeds), end="\n\n")
     print(tables.ablated(runs))
@@ -44,6 +45,7 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     choices = list(TASKS)
     add, count = parser.add_argument, store.positive_int
     add("--tasks", nargs="+", choices=choices, default=choices, metavar="TASK", help="what runs")
+    add("--untuned", action="store_const", const=list(UNTUNED), dest="tasks", help="only those")
     add("--workers", nargs="+", type=count, default=[], help="in place of each task's numbers")
     add("--seeds", nargs="+", type=int, default=rows.SEEDS, help="that are run and shown")
     add("--methods", nargs="+", type=_method, default=[], help='further ones, as "local_sgd(4)"')

@@ -17,6 +17,7 @@ from benchmarks.quality.runs import (
     TWO_BITS,
     ddp_workers,
 )
+from benchmarks.quality.tasks import UNTUNED
 
 SEEDS = (3, 4, 5)
 """No default of the package is chosen on these."""
@@ -83,11 +84,13 @@ AUTO_ROWS = tuple(
 LOW_RANK_ROWS = tuple(
     Row(task, 2, (LOW_RANK,), seeds=2) for task in dict.fromkeys(row.task for row in QUANTIZED_ROWS)
 )
+UNTUNED_WORKERS = 2, 8
+UNTUNED_ROWS = tuple(Row(task, n, (AUTO,)) for task in UNTUNED for n in UNTUNED_WORKERS)
 
 
 def chosen(tasks: Sequence[str], workers: Sequence[int], methods: Sequence[str]) -> list[Row]:
     """Return the rows of these tasks, and further ones for `methods` and for other `workers`."""
-    known = *ROWS, *QUANTIZED_ROWS, *AUTO_ROWS, *LOW_RANK_ROWS
+    known = *ROWS, *QUANTIZED_ROWS, *AUTO_ROWS, *LOW_RANK_ROWS, *UNTUNED_ROWS
     rows = [row for row in known if row.task in tasks]
     rows = [row for row in rows if not workers or row.workers in workers]
     listed = [row[:2] for row in rows]

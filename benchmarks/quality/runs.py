@@ -30,6 +30,8 @@ FOUR_BITS, EIGHT_BITS = "quantized_gradients()", "quantized_gradients(bits=8)"
 TWO_BITS = "quantized_gradients(bits=2)"
 AUTO = "auto(link=30)"
 LOW_RANK = 'controlled_streaming(compress="low_rank", share=0.125)'
+_SEEDS_APART = 100
+"""Each stage draws its batches with a seed that is so much higher than the last one's."""
 
 
 def recipe(text: str) -> Method:
@@ -45,24 +47,29 @@ def ddp_workers(task: str, workers: int) -> int:
 def train(task: str, workers: int, method: str, seed: int, steps: int | None = None) -> Run:
     """Return a run, whose loss is None if it diverged; `steps` replaces the task's.
 
-    In a process group each rank is a worker, and this is a collective call.
+    The traffic is that of the last stage. In a process group each rank is a worker, and this is a
+    collective call.
     """
     training = replace(TASKS[task], steps=steps or TASKS[task].steps)
     torch.manual_seed(seed)
     with without_denormals():
-        if method == DDP:
-            found = _as_ddp(training, workers, seed)
-        elif method == WITHOUT_COLUMNS:
-            with without_column_scales():
-                found = train_with(training, workers, recipe(FOUR_BITS), seed)
-        elif ablation := ABLATIONS.get(method):
-            with ablation.change():
-                found = _with_method(training, workers, recipe(ablation.method), seed)
-        else:
-            found = train_with(training, workers, recipe(method), seed)
+        for number, stage in enumerate(training.in_stages()):
+            found = _stage(stage, workers, method, seed + _SEEDS_APART * number)
     if not math.isfinite(found["loss"]):
         found["loss"] = None  # JSON has no NaN
     return {"task": task, "workers": workers, "method": method, "seed": seed, **found}
+
+
+def _stage(training: Training, n: int, method: str, seed: int) -> Run:
+    if method == DDP:
+        return _as_ddp(training, n, seed)
+    if method == WITHOUT_COLUMNS:
+        with without_column_scales():
+            return train_with(training, n, recipe(FOUR_BITS), seed)
+    if ablation := ABLATIONS.get(method):
+        with ablation.change():
+            return _with_method(training, n, recipe(ablation.method), seed)
+    return train_with(training, n, recipe(method), seed)
 
 
 def train_with(training: Training, n: int, method: Method, seed: int) -> Run:

@@ -10,7 +10,14 @@ from typing import NamedTuple
 from benchmarks.common import report
 from benchmarks.common.store import Run, select
 from benchmarks.quality import ablations
-from benchmarks.quality.rows import ABLATED_ROWS, AUTO_ROWS, LOW_RANK_ROWS, ROWS, SEEDS
+from benchmarks.quality.rows import (
+    ABLATED_ROWS,
+    AUTO_ROWS,
+    LOW_RANK_ROWS,
+    ROWS,
+    SEEDS,
+    UNTUNED_WORKERS,
+)
 from benchmarks.quality.runs import (
     AUTO,
     DDP,
@@ -19,7 +26,7 @@ from benchmarks.quality.runs import (
     LOW_RANK,
     ddp_workers,
 )
-from benchmarks.quality.tasks import HELD_OUT, TASKS
+from benchmarks.quality.tasks import HELD_OUT, TASKS, UNTUNED
 
 MISSING, DIVERGED = "not run", "diverged"
 Pairs = list[tuple[Run, Run]]
@@ -83,17 +90,11 @@ def _setups(runs: Sequence[Run], seeds: Sequence[int]) -> list[_Setup]:
 
 def defaults(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
     """Return the gap to DDP of both methods. Brackets count the seeds where some are missing."""
-
-    def cell(pairs: Pairs) -> str:
-        if 0 < len(pairs) < len(seeds):
-            return f"{_gap(pairs)} ({len(pairs)})"
-        return _gap(pairs)
-
     rows = []
     for task, workers in dict.fromkeys((each.task, each.workers) for each in _setups(runs, seeds)):
         quantized = paired(runs, seeds, task, workers, FOUR_BITS, real=False)
         streamed = paired(runs, seeds, task, workers, LINE, real=False)
-        cells = cell(quantized), cell(streamed), _traffic(streamed)
+        cells = _counted(quantized, seeds), _counted(streamed, seeds), _traffic(streamed)
         rows.append([_name(task), str(workers), *cells])
     headings = f"`{FOUR_BITS}`", f"`{LINE}`", "its bytes; blocking steps"
     return report.markdown(["task", "workers", *headings], rows)
@@ -107,6 +108,15 @@ def of_auto(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
             choices = ", or ".join(dict.fromkeys(_choices(ours) for ours, _ in pairs))
             rows.append([_name(task), str(workers), choices, _gap(pairs), str(len(pairs))])
     return report.markdown(["task", "workers", f"`{AUTO}` chose", "loss - DDP's", "seeds"], rows)
+
+
+def untuned(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
+    """Return the gap to DDP of `auto()` in the jobs that nobody has tuned."""
+    rows = []
+    for task in UNTUNED:
+        found = (paired(runs, seeds, task, n, AUTO, real=False) for n in UNTUNED_WORKERS)
+        rows.append([task, *(_counted(pairs, seeds) for pairs in found)])
+    return report.markdown([f"`{AUTO}` - DDP", *(f"{n} workers" for n in UNTUNED_WORKERS)], rows)
 
 
 def of_low_rank(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
@@ -161,6 +171,10 @@ def _gap(pairs: Pairs) -> str:
         return DIVERGED if pairs else MISSING
     loss, points = report.spread(gaps(pairs, "loss"), 3), report.spread(gaps(pairs, "accuracy"))
     return f"{loss}; {points} points" if points else loss
+
+
+def _counted(pairs: Pairs, seeds: Sequence[int]) -> str:
+    return f"{_gap(pairs)} ({len(pairs)})" if 0 < len(pairs) < len(seeds) else _gap(pairs)
 
 
 def _name(task: str) -> str:

@@ -1,4 +1,4 @@
-"""The trainings by their names, each at a learning rate that suits DDP."""
+"""The trainings by their names. Outside of `UNTUNED`, each has a learning rate that suits DDP."""
 
 from __future__ import annotations
 
@@ -57,6 +57,17 @@ def shared(task: common.Task, **settings: Any) -> Training:
     )
 
 
+def _untuned(name: str, tuned: Training) -> dict[str, Training]:
+    flat = replace(tuned.times(1 / 4), decay=constant, warm_up=0)
+    return {
+        f"{name}-quarter-rate": tuned.times(1 / 4),
+        f"{name}-double-rate": tuned.times(2),
+        f"{name}-constant-rate": flat,
+        f"{name}-200-steps": replace(tuned, steps=200),
+        f"{name}-stages": replace(flat, steps=60, stages=4),
+    }
+
+
 @cache
 def _pretrained() -> models.TinyGPT:
     training = TASKS["adamw"]
@@ -71,6 +82,7 @@ _CIFAR = {"has_classes": True, "needs_cifar": True}
 _ADAM = {"betas": (0.9, 0.95), "weight_decay": 0.1, "fused": True}
 _ADAMW = partial(optim.AdamW, **_ADAM)
 _LARS = partial(_third_party, "LARS", momentum=0.9, weight_decay=5e-4)
+_GPT_ADAMW = _gpt(Inner(_ADAMW, 0.01))
 _CNN_ADAMW = _cnn(Inner(_ADAMW, 0.005))
 _CNN_SGD = _cnn(Inner(partial(optim.SGD, momentum=0.9, weight_decay=5e-4, fused=True), 0.05))
 _RESNET = shared(common.CIFAR_RESNET, has_batch_norm=True, in_turn=True, **_CIFAR)
@@ -85,9 +97,24 @@ HELD_OUT = {
     "lars": _cnn(Inner(_LARS, 5.0, stacked=partial(InTurn, _LARS))),
 }
 """No default of the package may be chosen on these."""
+UNTUNED = {
+    **_untuned("adamw", _GPT_ADAMW),
+    **_untuned("cnn-adamw", _CNN_ADAMW),
+    "fine-tuning": _on(
+        data.prose,
+        model=lambda: copy.deepcopy(_pretrained()),
+        optimizers=[Inner(partial(optim.AdamW, fused=True), 0.001)],
+        steps=200,
+        batch=32,
+        decay=linear,
+        warm_up=0,
+        clip=1,
+    ),
+}
+"""Jobs as users bring them, whose rates and schedules nobody has tuned."""
 TASKS = {
-    "adamw": _gpt(Inner(_ADAMW, 0.01)),
-    "adamw-short": replace(_gpt(Inner(_ADAMW, 0.01)), steps=300),
+    "adamw": _GPT_ADAMW,
+    "adamw-short": replace(_GPT_ADAMW, steps=300),
     "subclass": _gpt(Inner(partial(Subclass, **_ADAM), 0.01)),
     "muon": _gpt(
         Inner(Muon, 0.04, partial(Muon, stacked=True), names=".*matrices"),
@@ -140,4 +167,5 @@ TASKS = {
     "wide-resnet": replace(_RESNET, model=partial(resnet8, channels=3, width=32), steps=500),
     "vit": shared(common.CIFAR_VIT, **_CIFAR),
     "distilgpt2": shared(replace(common.DISTILGPT2, batch=4), in_turn=True),
+    **UNTUNED,
 }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Generator, Tensor, nn
@@ -51,6 +51,7 @@ class Training:
     Attributes:
         draw: Gives a batch from a number of slices of the data, its size and a generator.
         batch: The samples of all workers together.
+        stages: So often the steps are taken, each time with a new optimizer and a lower rate.
         warm_up: The share of the steps in which the rate rises.
         clip: The largest norm of a worker's gradient.
         ema: The decay of a moving average of the first worker's weights, which is evaluated.
@@ -68,6 +69,7 @@ class Training:
     batch: int
     loss: Callable[[Tensor, Tensor], Tensor] = tasks.loss
     decay: Callable[[float], float] = cosine
+    stages: int = 1
     warm_up: float = 0.05
     clip: float | None = None
     ema: float | None = None
@@ -76,6 +78,17 @@ class Training:
     in_turn: bool = False
     has_classes: bool = False
     needs_cifar: bool = False
+
+    def times(self, factor: float) -> Training:
+        """Return the training with this multiple of its learning rates."""
+        optimizers = [replace(each, lr=factor * each.lr) for each in self.optimizers]
+        return replace(self, optimizers=optimizers)
+
+    def in_stages(self) -> list[Training]:
+        """Return a training for each stage; each goes on with the model of the one before."""
+        model = self.model()
+        each = replace(self, model=lambda: model, stages=1)
+        return [each.times(1 / stage) for stage in range(1, self.stages + 1)]
 
     def rate(self, step: int) -> float:
         """Return the factor on the learning rates."""
