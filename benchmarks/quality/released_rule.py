@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from unittest.mock import patch
 
 import numpy as np
 
-from consensus_opt.methods import motion, steering
+from consensus_opt.methods import motion, steering, tuning
 from consensus_opt.methods.default_rule import DefaultRule
 from consensus_opt.methods.motion import Motion, rounded
 from consensus_opt.methods.steering_rules import peak_of, toward
@@ -52,10 +52,16 @@ def _shortfall(self: Motion, workers: int) -> float:
     return math.sqrt(min(workers, max(1.0, 1 / self.coherence)))
 
 
+def capped_rate() -> AbstractContextManager[object]:
+    """Let no measurement lift the cap on the learning rate, as until 0.7.0."""
+    return patch.object(tuning, "CLEAR_DESCENT", math.inf)
+
+
 @contextmanager
 def released_rule() -> Iterator[None]:
     """Let `controlled_streaming()` decide as it did in 0.3.0."""
     with (
+        capped_rate(),
         patch.object(steering, "DefaultRule", _Rule),
         patch.object(Motion, "shortfall", _shortfall),
         patch.object(motion, "newest_share", lambda weight: max((1 - 0.95) / weight, 0.1)),

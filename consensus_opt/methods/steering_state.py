@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from consensus_opt.methods.descent import Descent
 from consensus_opt.methods.link import Link, LinkSample
 from consensus_opt.methods.motion import Motion
 from consensus_opt.topology.mixing_matrix import Matrix
@@ -71,6 +72,7 @@ class SteeringState(NamedTuple):
         motion: How the mean moves.
         bits: The bits per parameter in each exchange that the step waits for.
         link: What ``max_bytes="link"`` has measured.
+        descent: Whether the gradients keep their direction.
     """
 
     level: float | None = None
@@ -91,6 +93,7 @@ class SteeringState(NamedTuple):
     motion: Motion = Motion()
     bits: int = 1
     link: Link = Link()
+    descent: Descent = Descent()
 
 
 class Gains(NamedTuple):

@@ -57,6 +57,10 @@ AWAITED_PEAK = 1.7
 """Tuned: a blocking step may take this multiple of the peak learning rate."""
 AWAITED_PLATEAU = 2.5
 """Tuned: the same under a constant learning rate, which is further from diverging."""
+DIRECTION_DECAY = 0.98
+"""Set: the gradients' direction spans 50 steps, far more than momentum carries a model along."""
+CLEAR_DESCENT = 0.04
+"""Set: this cosine lifts all caps on the rate. Noise scatters its moving average by 0.03."""
 DECOUPLED_DECAY = 0.005
 """Set: an L2 penalty is usually below this value, and decoupled weight decay above it."""
 MAX_BETA2 = 0.995

@@ -69,7 +69,7 @@ UPGRADES: dict[int, Callable[[Saved], Saved]] = {
     13: dict,  # 14 may hold the residuals of quantized gradients
     14: _from_14,
     15: dict,  # 16 may name the method
-    16: dict,  # 17 names no module in the method's description; see descriptions.py
+    16: dict,  # 17 may hold sketches of gradients, and names no module (see descriptions.py)
 }
 """From each version to the next."""
 VERSION = max(UPGRADES) + 1

@@ -101,7 +101,8 @@ def _next_round(context: Context, state: State) -> int:
 def plan(context: Context, state: State, x: Buckets, part: Part) -> Plan:
     """Plan the round that starts from ``state``, after ``begin_period`` was called for it."""
     lr = state.period.agreed_lr
-    changes: Changes = {"peak_lr": max(lr, state.peak_lr), "has_averaged": True, "update": None}
+    changes: Changes = {"peak_lr": max(lr, state.peak_lr), "has_averaged": True}
+    changes |= {"update": None, "sketch": None}
     compressors = _compressors(context, state, x, part, changes)
     is_streamed = context.method.adds_differences
     cycles = _FROZEN_CYCLES * part.total

@@ -153,6 +153,17 @@ class DefaultControl(Control):
         self.mean: Tensor | None = None  # the sketch of the last mean update
         self.persistence = 0.9
         self.coherence = 1.0
+        self.direction = torch.zeros(32).double()  # of the mean gradient, as a sketch
+        self.peak_lr = self.cosine = self.agreement = self.seen = 0.0
+
+    def note_gradients(self, sketches: Tensor, lr: float) -> None:
+        """Measure whether the mean gradient keeps its direction; an ``update`` calls this."""
+        mean = torch.nn.functional.normalize(sketches.double()).mean(0)
+        cosine = float(torch.cosine_similarity(mean, self.direction, 0))
+        self.cosine = 0.0 if lr > self.peak_lr else rounded(0.95 * self.cosine + 0.05 * cosine)
+        self.peak_lr, self.direction = max(self.peak_lr, lr), 0.98 * self.direction + mean
+        self.agreement = rounded(0.95 * self.agreement + (1 - 0.95) * float(mean @ mean))
+        self.seen = rounded(0.95 * self.seen + (1 - 0.95))
 
     def plan(self) -> Plan:
         """Return that of the next step: one message, with gains that follow the persistence."""
@@ -163,13 +174,17 @@ class DefaultControl(Control):
         return plan._replace(waits=1, bits=plan.waits) if plan.waits else plan
 
     def translate(self, plan: Plan, lr: float, peak_lr: float) -> tuple[float, float]:
-        """Make up for the shortfall, up to a cap; SGD keeps its settings."""
+        """Make up for the shortfall, up to a cap that a low rate lifts; SGD keeps its settings."""
         if not self.normalizes:
             return lr, 1.0
         squared = rounded(self.coherence ** -self.by_momentum(1.25))
-        shortfall = math.sqrt(min(len(self.messages.r), max(1.0, squared)))
+        n = len(self.messages.r)
+        shortfall = math.sqrt(min(n, max(1.0, squared)))
         cap = peak_lr * (1.0 if not plan.waits or lr > peak_lr else 2.5 if lr == peak_lr else 1.7)
-        return lr * max(1.0, min(shortfall, max(cap, 0.003 * self.rms) / lr)), shortfall
+        rate = max(1.0, min(shortfall, max(cap, 0.003 * self.rms) / lr))
+        whole = max(shortfall, math.sqrt(min(n, self.seen / (self.agreement or 1))))
+        lift = min(1.0, max(0.0, self.cosine / 0.04))
+        return lr * (rate + lift * (whole - rate)), shortfall + lift * (whole - shortfall)
 
     def target(self, updates: Tensor, decay: float) -> float:
         """Return the distance to hold after these updates: a multiple of the mean's stride."""

@@ -128,6 +128,9 @@ class Rounds(Keeper):
         self.monitor.after_update(context, self.state)
         if not step.has_gradients:
             self.monitor.sketch_gradients(context, self.route)
+        if (sketch := context.diagnostics.gradient_sketch.take()) is not None:
+            unsent = self.state.sketch
+            self.assign(sketch=sketch if unsent is None else sketch + unsent.to(sketch))
         if self._needs_gradient_norm:
             self._measure_gradients()
         if self._before_update is not None:
@@ -327,7 +330,7 @@ class Rounds(Keeper):
             self.drop_flight()
             return
         with self._in_round():
-            names = "period", "moved", "gradients", "loss", "update", "has_arrived"
+            names = "period", "moved", "gradients", "loss", "update", "sketch", "has_arrived"
             at_launch = {name: getattr(launched, name) for name in names}
             at = self.state._replace(**at_launch, clock=launched.clock)
             start = self.checks.before_round(Call.STEP, at, launched.period.agreed_lr, False)
@@ -340,8 +343,8 @@ class Rounds(Keeper):
             has_snapshot = self.context.method.delay > 1
             snapshot = now.buffers.get("snapshot", start.x) if has_snapshot else None
             self._launch(at, start, True, snapshot)
-            since_launch = {name: getattr(now, name) for name in ("gradients", "loss", "update")}
-            self.assign(**since_launch)
+            since_launch = "gradients", "loss", "update", "sketch"
+            self.assign(**{name: getattr(now, name) for name in since_launch})
 
     def _catch_up(self) -> None:
         """Follow workers that have not loaded: they were at the end of this step in that check.
@@ -554,7 +557,8 @@ class Rounds(Keeper):
     def _reset_workers(self, why: str) -> None:
         self.reset_shared_state(why, drops_flight=self.state.launched is not None)
         super()._reset_workers(why)
-        self.assign(launched=None, exchanges=0, gradients=NO_STEPS, loss=NO_STEPS, update=None)
+        self.assign(launched=None, exchanges=0, gradients=NO_STEPS, loss=NO_STEPS)
+        self.assign(update=None, sketch=None)
         self._forget_flight()
 
     def reset_shared_state(self, why: str, drops_flight: bool = False) -> None:

@@ -58,6 +58,7 @@ class State(NamedTuple):
         gradients: The sum of ``||g||^2`` since a round used it, and the number of steps.
         loss: The same for the reported loss.
         update: The sketch of this worker's last update, until a streamed round has sent it.
+        sketch: The same of its gradients.
         drift: How far local steps move a worker.
         outer: The outer optimizer's "kind", parameter "group", and "values" by parameter.
         compressors: Those with error feedback, one for each bucket, or one for the model.
@@ -83,6 +84,7 @@ class State(NamedTuple):
     gradients: Tensor = NO_STEPS
     loss: Tensor = NO_STEPS
     update: Tensor | None = None
+    sketch: Tensor | None = None
     drift: Drift = Drift()
     outer: dict[str, Any] | None = None
     compressors: Sequence[AnyCompressor] = ()

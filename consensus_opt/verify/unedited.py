@@ -20,7 +20,6 @@ import torch
 from torch import Tensor
 
 from consensus_opt import controlled_streaming
-from consensus_opt.methods.tuning import AWAITED_PLATEAU
 from consensus_opt.verify.job import VerifyJob
 from consensus_opt.verify.model import CPU, LOSS_SCALE, Data, Task, difference, peaks, rounding
 from consensus_opt.verify.prefix import STEPS, as_under_run
@@ -79,8 +78,8 @@ def check(job: VerifyJob, kind: type[Script], inner: Callable[[Any], Any]) -> st
     """Train to the end, and again from a checkpoint; return this rank's first fault; collective."""
     task = task_for(job, kind, inner)
     with as_under_run(job, has_method=True):
-        whole, checkpoint = _train(kind(job, task))
-        resumed, _ = _train(kind(job, task), checkpoint)
+        whole, checkpoint = _train(kind(job, task), job.workers)
+        resumed, _ = _train(kind(job, task), job.workers, checkpoint)
     gc.collect()  # idle gloo groups cost CPU time
 
     alone = _Alone(job, task, kind)
@@ -94,7 +93,7 @@ def check(job: VerifyJob, kind: type[Script], inner: Callable[[Any], Any]) -> st
     return at_first or (after_resume and f"after a resume, {after_resume}")
 
 
-def _train(script: Script, checkpoint: Any = None) -> tuple[_Run, Any]:
+def _train(script: Script, workers: int, checkpoint: Any = None) -> tuple[_Run, Any]:
     """Take all remaining steps; without a checkpoint, save one on the way and return it."""
     first_step = 0 if checkpoint is None else _SAVED_STEP
     if checkpoint is not None:
@@ -104,7 +103,7 @@ def _train(script: Script, checkpoint: Any = None) -> tuple[_Run, Any]:
     def note_settings(optimizer: Any, *_: Any) -> None:
         group = optimizer.param_groups[0]
         if "betas" in group:
-            highest = AWAITED_PLATEAU * optimizer.defaults["lr"]
+            highest = workers**0.5 * optimizer.defaults["lr"]
             settings[step] = {"lr": min(float(group["lr"]), highest), "betas": group["betas"]}
 
     script.inner.register_step_pre_hook(note_settings)

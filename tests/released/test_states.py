@@ -9,7 +9,8 @@ import math
 import pickle
 import shutil
 import sys
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest import mock
@@ -19,7 +20,7 @@ import torch
 from torch import Tensor
 
 from benchmarks.common.unscaled import without_column_scales
-from benchmarks.quality.released_rule import released_rule
+from benchmarks.quality.released_rule import capped_rate, released_rule
 from consensus_opt import (
     ConsensusOptimizer,
     QuantizedState,
@@ -81,8 +82,16 @@ def earlier_rule(release: str, name: str) -> AbstractContextManager[Any] | None:
     if name in FACTORS and name not in UNMEASURED:
         return nullcontext()
     if name in UNMEASURED:
-        return mock.patch.object(Motion, "shortfall", lambda _, workers: math.sqrt(workers))
-    return released_rule() if release == "0.3.0" and name in NEAR else None
+        return unmeasured_shortfall()
+    if release == "0.3.0" and name in NEAR:
+        return released_rule()
+    return capped_rate() if name in NEAR and states.ONE_BIT[name].with_adam else None
+
+
+@contextmanager
+def unmeasured_shortfall() -> Iterator[None]:
+    with capped_rate(), mock.patch.object(Motion, "shortfall", lambda _, n: math.sqrt(n)):
+        yield
 
 
 def resume_all(rank: int, folder: Path, workers: int, chosen: list[Any]) -> dict[Any, Resumed]:

@@ -147,9 +147,8 @@ class Check:
             meter.latest = None
         probe = parts.probe(self._context, state, self._x, meter.runs)
         is_adaptive = parts.normalizes(self._context, state)
-        gradient = self._context.diagnostics.gradient_sketch.take()
         is_written = state.writes.is_pending
-        self._measurement = meter.start(state.update, probe, is_written, is_adaptive, gradient)
+        self._measurement = meter.start(state.update, probe, is_written, is_adaptive, state.sketch)
 
     def _own_row(self) -> Tensor:
         self.own = self.own._replace(not_finite=self.not_finite(), frozen=self._frozen())

@@ -6,9 +6,10 @@ sqrt(n). Under ``Steering`` the headers measure it (``methods/motion.py``). With
 adaptive (``linearity.py``). SGD needs no rescaling, and LARS must not get any
 (``trust_ratio.py``).
 
-- The learning rate is multiplied by the shortfall, but not beyond its own peak: a larger one
-  drives the workers apart. Under ``Steering`` a learning rate that is small beside the weights may
-  rise further, as in fine-tuning, and so may that of a blocking step.
+- The learning rate is multiplied by the shortfall, but not beyond its own peak: where it is high
+  already, a larger one drives the workers apart. Under ``Steering`` that cap is higher for a
+  blocking step, and for a rate that is small beside the weights. It is lifted while the gradients
+  show that the rate is low (``methods/descent.py``), except in a compiled step.
 - Decoupled weight decay is divided by the shortfall, which keeps its ratio to the mean's move.
 - beta2 becomes beta2^(1/n), so that the second moment averages as many samples as before (Marek et
   al., arXiv 2507.07101).
@@ -30,6 +31,7 @@ from torch.optim import Adam, AdamW, RMSprop
 
 from consensus_opt.log import LOG
 from consensus_opt.methods import tuning
+from consensus_opt.methods.descent import Descent
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.engine import has_second_moment
 from consensus_opt.rounds.extensions.extension import Extension, Step, sample_gradients
@@ -127,6 +129,8 @@ class Translation(Extension):
         if parts.is_awaited(context, state):
             peak *= blocking_cap(context.engine.lr(), peak)
         found = _capped(context, state, shortfall, peak, is_compiled)
+        if context.method.steering is not None:
+            found = _lifted(found, state.steering.descent, workers)
         return found._replace(max_alpha=alpha_cap(state.clock))
 
 
@@ -158,6 +162,17 @@ def _capped(
     rms = state.steering.coarse_rms if is_compiled else state.steering.rms
     most = max(peak_lr, tuning.SMALL_RATE * rms if context.method.steering else 0.0)
     return Factors(min(shortfall, most / lr) if 0 < lr < most else 1.0, shortfall)
+
+
+def _lifted(capped: Factors, descent: Descent, workers: int) -> Factors:
+    """Move the factors toward the whole shortfall, as far as the rate has headroom.
+
+    Momentum sums up a gradient that keeps its direction. So the workers' updates then agree more
+    than their gradients do, and understate the shortfall.
+    """
+    whole = max(capped.shortfall, descent.shortfall(workers))
+    rate, shortfall = (each + descent.headroom * (whole - each) for each in capped[:2])
+    return Factors(rate, shortfall)
 
 
 @contextmanager

@@ -41,7 +41,7 @@ class Diagnostics:
     Attributes:
         watched: A :func:`sample` of the parameters while they are identical on all ranks.
         gradients: Samples the gradients, which workers compare once their parameters differ.
-        gradient_sketch: What the next header tells of the gradients, to find data that differ.
+        gradient_sketch: That of this step's gradients, until the state takes it for a header.
         risks: The reasons against streaming that this rank has found; its headers name the worst.
         frozen: Sketches the frozen weights for the headers.
         are_averaged: Whether the last comparison found that the workers' gradients are the same;

@@ -118,7 +118,7 @@ class Monitor:
             context.diagnostics.gradients.take(context.inventory.shared().values())
 
     def sketch_gradients(self, context: Context, route: Route) -> None:
-        """Sketch the gradients of every step, because local steps soon hide data that differ."""
+        """Sketch the gradients of every step, for the rate and to find data that differ."""
         method = context.method
         if not (context.has_rounds and (method.auto is not None or may_fall_back(method))):
             return

@@ -17,6 +17,7 @@ import torch
 from consensus_opt.compression.parameters import AnyCompressor, restored
 from consensus_opt.log import warn
 from consensus_opt.methods import Method
+from consensus_opt.methods.descent import Descent
 from consensus_opt.methods.description.writing import describe
 from consensus_opt.methods.drift import Drift
 from consensus_opt.methods.link import Link
@@ -37,7 +38,7 @@ RESIDUALS = "residuals"
 """Only the history of identical workers has this key."""
 METHOD = "method"
 """Only the history of a job that has changed its method has this key."""
-_SUMS = ("gradients", "loss")
+_SUMS, _SKETCHES = ("gradients", "loss"), ("update", "sketch")
 
 
 def to_dict(context: Context, state: State) -> Saved:
@@ -80,7 +81,8 @@ def _progress(state: State, keys: Keys) -> Saved:
     values = (
         zip(_STEERING, state.steering, strict=True) if state.steering != SteeringState() else ()
     )
-    steering = {key: _plain(value) for key, value in values if value not in (None, Link())}
+    unmeasured = None, Link(), Descent()
+    steering = {key: _plain(value) for key, value in values if value not in unmeasured}
     control = {**state.control, **steering}
     return {
         "clock": state.clock,
@@ -105,8 +107,9 @@ def _steering(saved: Saved) -> SteeringState:
 
 
 def _sums(state: State) -> Saved:
-    update = {} if state.update is None else {"update": json.dumps(state.update.tolist())}
-    return {name: getattr(state, name).tolist() for name in _SUMS} | update
+    sketches = {name: getattr(state, name) for name in _SKETCHES}
+    texts = {name: json.dumps(each.tolist()) for name, each in sketches.items() if each is not None}
+    return {name: getattr(state, name).tolist() for name in _SUMS} | texts
 
 
 def without_tensors(saved: Saved) -> Saved:
@@ -177,7 +180,7 @@ def _read_progress(saved: Saved, keys: Keys) -> Changes:
         "clock": saved["clock"],
         "period": Period(*saved["period"]),
         "moved": keys.load_positions(saved["moved"]),
-        "update": saved.get("update") and torch.tensor(json.loads(saved["update"]), device="cpu"),
+        **{n: saved.get(n) and torch.tensor(json.loads(saved[n]), device="cpu") for n in _SKETCHES},
         **{name: torch.tensor(saved[name], dtype=torch.float64, device="cpu") for name in _SUMS},
     }
 

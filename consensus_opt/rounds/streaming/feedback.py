@@ -72,6 +72,8 @@ def _steered(context: Context, state: State, plan: Plan) -> State:
     if method.steering is not None:
         decay = plan.lr / plan.changes["peak_lr"] if plan.changes["peak_lr"] else 0.0
         steering = method.steering.rule.observe(reading, steering, plan.part.total, decay)
+        descent = steering.descent.after(plan.measured.gradients, plan.changes["peak_lr"])
+        steering = steering._replace(descent=descent)
     if method.pushes:
         context.diagnostics.check_radius(method.force, plan.push, reading.norm)
         radius = reading.radius if reading.radius > reading.rounding else 0.0

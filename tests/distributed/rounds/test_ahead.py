@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from benchmarks.quality.released_rule import capped_rate
 from consensus_opt import (
     ConsensusOptimizer,
     NotFiniteError,
@@ -145,7 +146,8 @@ def a_round_that_one_worker_drops_leaves_all_in_step(job: Job) -> None:
     job.step()
     if job.is_odd:
         job.optimizer.reset_memory()
-    job.step(5)
+    with capped_rate():  # the distance grows with the rate, which these steady gradients lift
+        job.step(5)
     assert job.optimizer.clock == 10
     assert job.optimizer.consensus_distance() < 0.2 * 1003**0.5
 

@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from benchmarks.quality.released_rule import capped_rate
 from consensus_opt import (
     Method,
     controlled_streaming,
@@ -162,7 +163,8 @@ def test_a_checkpoint_of_another_streamed_method_goes_on() -> None:
         run = Run(method)
         run.x.load_state_dict(saved.x.state_dict())
         run.optimizer.load_state_dict(saved.optimizer.state_dict())
-        saved = run.train(9)
+        with capped_rate():  # the distance grows with the rate, which noise may lift by chance
+            saved = run.train(9)
         assert run.distance() < 1  # alone, the workers would be more than 2 apart
 
 
@@ -322,12 +324,9 @@ def test_a_compiled_step_is_compiled_once_while_the_weights_change_their_size(wa
     shrink = lambda weight: weight.grad.add_(weight, alpha=3)  # noqa: E731
     run.train(2, shrink)
     assert (first := len(graphs))
-    torch.testing.assert_close(
-        run.train(8, shrink).values().mean(0),
-        eager.train(10, shrink).values().mean(0),
-        atol=3e-3,
-        rtol=0,
-    )
+    with capped_rate():  # as in a compiled step, which each new rate would compile again
+        expected = eager.train(10, shrink).values().mean(0)
+    torch.testing.assert_close(run.train(8, shrink).values().mean(0), expected, atol=3e-3, rtol=0)
     assert len(graphs) == first
 
 

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from consensus_opt import ConsensusOptimizer, RoundRecord, StackedTransport, controlled_streaming
 from consensus_opt.rounds import reference
+from consensus_opt.rounds.monitoring.data_skew import GradientSketch
 
 SIZES = 1100, 256, 7, 700, 600
 STEPS = 101
@@ -128,8 +129,18 @@ def test_many_rounds_follow_the_reference(
     )
     messages = reference.Messages(plain.values(), SIZES, ring(n) if "topology" in options else None)
     control = control_of(options, messages, normalizes=inner is not SGD)
+
+    def update(x: Tensor, at: Tensor, lr: float, shortfall: float) -> Tensor:
+        x = plain.update(x, at, lr, shortfall)
+        if isinstance(control, reference.DefaultControl):
+            sketch = GradientSketch()
+            sketch.add({str(i): p.grad for i, p in enumerate(plain.x)}, of_all=len(SIZES))
+            control.note_gradients(sketch.take(), next(schedule))
+        return x
+
+    schedule = iter(rates)
     steps = reference.controlled_streaming(
-        plain.values(), messages, control, plain.update, rates, options.get("delay", 2)
+        plain.values(), messages, control, update, rates, options.get("delay", 2)
     )
     expected = []
     for lr, (x, *decisions) in zip(rates, steps, strict=True):
