@@ -45,7 +45,8 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     choices = list(TASKS)
     add, count = parser.add_argument, store.positive_int
     add("--tasks", nargs="+", choices=choices, default=choices, metavar="TASK", help="what runs")
-    add("--untuned", action="store_const", const=list(UNTUNED), dest="tasks", help="only those")
+    untuned = "run the tasks whose rates and schedules nobody has tuned"
+    add("--untuned", action="store_const", const=list(UNTUNED), dest="tasks", help=untuned)
     add("--workers", nargs="+", type=count, default=[], help="in place of each task's numbers")
     add("--seeds", nargs="+", type=int, default=rows.SEEDS, help="that are run and shown")
     add("--methods", nargs="+", type=_method, default=[], help='further ones, as "local_sgd(4)"')
