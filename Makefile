@@ -42,7 +42,7 @@ test-setup: $(STAMPS)/test $(STAMPS)/kernels
 check: $(STAMPS)/test $(STAMPS)/kernels ## lint, and the unit tests, which need no engine
 	@$(call BESIDE_LINT,$(PYTEST) -n 2 --no-preload $(UNIT_TESTS) $(ARGS))
 
-lint: $(STAMPS)/lint ## ruff, and mypy --strict on the package
+lint: $(STAMPS)/lint ## ruff, the order of the layers, and mypy --strict on the package
 	@tools/lint.sh
 
 format: $(STAMPS)/lint ## rewrite the code as ruff formats it
