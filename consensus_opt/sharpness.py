@@ -208,7 +208,7 @@ def plane(
         found = []
         for first in range(0, len(grid), mean.workers):
             index = torch.arange(first, first + mean.workers).clamp(max=len(grid) - 1)
-            weights = optimizer.workers.own(grid[index]).unbind(-1)
+            weights = optimizer.workers.context.own(grid[index]).unbind(-1)
             found.append(mean.gather(mean.losses(*zip(offsets, weights, strict=True))))
         return torch.cat(found)[: len(grid)].view(points, points), places / half
 
@@ -302,7 +302,7 @@ class _Mean:
         with ExitStack() as restored, torch.no_grad():
             with self._optimizer.mean_model.exactly():
                 self._optimizer.mean_model.put_in_place(buffers, restored, warns=False)
-            self._optimizer.workers.diagnostics.watch(None)  # the ranks now differ on purpose
+            self._optimizer.workers.context.diagnostics.watch(None)  # they now differ on purpose
             held = [*self._x.tensors, *(p for model in models for p in model.parameters())]
             for tensor in held:
                 restored.callback(setattr, tensor, "grad", tensor.grad)
@@ -316,7 +316,7 @@ class _Mean:
                     probe()
                 offset = self._offset()
                 snapshot.restore()
-                self._optimizer.workers.refresh()
+                self._optimizer.workers.context.refresh()
             if scaling is not None:
                 offset = self._scale(scaling, offset)
                 self._optimizer.mean_model.recompute(buffers)
@@ -368,7 +368,7 @@ class _Mean:
             for row, part in zip(self._x.rows, direction, strict=True):
                 row.addcmul_(part, distance.to(row).unsqueeze(-1))
         self._x.store()
-        self._optimizer.workers.refresh()
+        self._optimizer.workers.context.refresh()
 
     @torch.no_grad()
     def losses(self, *steps: tuple[Rows, Tensor]) -> Tensor:

@@ -157,7 +157,7 @@ def _load(
 ) -> Any:
     transport = _handshake(optimizer, Call.LOAD)
     state = _find(folder, step, transport)
-    if optimizer.workers.ranks_per_node > 1:
+    if optimizer.workers.context.ranks_per_node > 1:
         _follow_saved_method(state, optimizer)
     (number, files) = _file_index(model, optimizer)
     with raise_on_all_ranks(transport, f"load {state}"):
@@ -166,14 +166,15 @@ def _load(
         present = [each for each in paths if each.exists()]
         path = paths[number % saved]
         if present and path not in present and not _has_private(model, optimizer):
-            is_usual = optimizer.workers.is_elastic  # ranks change, and a node's disk has one file
+            # In an elastic job ranks change, and a node's disk has one file.
+            is_usual = optimizer.workers.context.is_elastic
             path = present[0] if is_usual else stand_in(path, present, number)
         worker = _read_worker(path)
         same = saved == files
         takes_mean = not same and (present == paths or (state / _MEAN).exists())
         weights = read(state / _MEAN) if takes_mean else worker["model"]
         _check_one_save(state, {mark_of(worker), mark_of(weights if takes_mean else worker)})
-    if not optimizer.workers.is_elastic:  # a node that has left saves by itself
+    if not optimizer.workers.context.is_elastic:  # a node that has left saves by itself
         _check_one_save(state, of_all_ranks(transport, mark_of(worker)))
     with raise_on_all_ranks(transport, f"load {state}"):
         if not same and _has_private(model, optimizer):
@@ -269,7 +270,7 @@ def _write_shared(
     with raise_on_all_ranks(transport, f"write {state}"):
         # NFS would answer exists() from its cache.
         lacks_mean = saving.leads_disk and _MEAN not in os.listdir(state)
-        if lacks_mean and optimizer.workers.is_elastic:  # any node may start the next job
+        if lacks_mean and optimizer.workers.context.is_elastic:  # any node may start the next job
             write(state / _MEAN, mean)
         elif lacks_mean and frozen:
             write(state / _FROZEN, {name: mean[name] for name in frozen})
@@ -337,7 +338,7 @@ def _file_index(model: nn.Module, optimizer: ConsensusOptimizer) -> tuple[int, i
 
 def _has_private(model: nn.Module, optimizer: ConsensusOptimizer) -> bool:
     parameters = list(model.parameters())
-    return len(optimizer.workers.inventory.named(parameters)) < len(parameters)
+    return len(optimizer.workers.context.inventory.named(parameters)) < len(parameters)
 
 
 def _step_folder(folder: str | Path, step: int) -> Path:
@@ -381,7 +382,7 @@ def worker_name(worker: int, workers: int) -> str:
 
 def _check(optimizer: ConsensusOptimizer, call: str) -> None:
     workers = optimizer.workers
-    workers.check_outside_join(f"checkpoint.{call}()")
+    workers.context.check_outside_join(f"checkpoint.{call}()")
     if call != "save_mean":
         optimizer.mean_model.check_absent(f"checkpoint.{call}()")
     if workers.shards.size > 1 or not (call == "save_mean" or optimizer.inner.state_dict()):

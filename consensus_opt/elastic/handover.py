@@ -41,13 +41,13 @@ class Optimizer(Protocol):
 
 def state_of(optimizer: Optimizer, stateful: Sequence[Any]) -> dict[str, Any]:
     """Return what a newcomer needs, without copying a tensor."""
-    tensors = _tensors(optimizer.workers.inventory)
+    tensors = _tensors(optimizer.workers.context.inventory)
     names = {id(tensor): name for name, tensor in tensors.items()}
     return {
         "tensors": tensors,
         "trainable": {name for name, tensor in tensors.items() if tensor.requires_grad},
         "groups": [[names.get(id(p)) for p in group["params"]] for group in optimizer.param_groups],
-        "order": dict(optimizer.workers.order),
+        "order": dict(optimizer.workers.context.order),
         "optimizer": optimizer.state_dict(),
         "stateful": [each.state_dict() for each in stateful],
     }
@@ -59,7 +59,7 @@ def load(state: dict[str, Any], optimizer: Optimizer, stateful: Sequence[Any]) -
 
     Its ``"tensors"`` are pairs of a name and values here, so that only one has to exist at a time.
     """
-    tensors = _tensors(optimizer.workers.inventory)
+    tensors = _tensors(optimizer.workers.context.inventory)
     for names in state["groups"][len(optimizer.param_groups) :]:
         if unknown := [name for name in names if name not in tensors]:
             raise RankMismatchError(

@@ -247,7 +247,7 @@ def _empty(entry: Any, parameter: Tensor | None = None) -> Tensor | None:
 
 def _begin(call: Call, optimizer: ConsensusOptimizer) -> Transport:
     """Check that all ranks make this call; return the transport between the replicas that do."""
-    if optimizer.workers.join is not None:  # others may be out of data: each replica acts alone
+    if optimizer.workers.context.join is not None:  # others may be out of data
         return SoloTransport()
     transport = optimizer.connect()
     optimizer.workers.handshake(call)

@@ -221,7 +221,7 @@ class _StopTogether(JITCheckpointCallback):
         accelerator = self.trainer.accelerator
         manager = self.jit_manager
         for optimizer in accelerator.consensus_optimizers:
-            has_rounds = optimizer.transport.size > 1 and not optimizer.workers.are_identical
+            has_rounds = optimizer.transport.size > 1 and not optimizer.workers.keeper.are_identical
             if has_rounds and optimizer.rounds == self._rounds:
                 return
             self._rounds = optimizer.rounds

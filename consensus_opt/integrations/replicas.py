@@ -120,7 +120,7 @@ def no_sync(optimizers: Sequence[ConsensusOptimizer]) -> Iterator[None]:
     """Let backward passes only accumulate, in a job that averages gradients without DDP."""
     with ExitStack() as stack:
         for optimizer in optimizers:
-            stack.enter_context(optimizer.workers.route.no_sync())
+            stack.enter_context(optimizer.workers.keeper.route.no_sync())
         yield
 
 

@@ -76,7 +76,7 @@ def needing_mean(optimizers: Iterable[ConsensusOptimizer]) -> list[ConsensusOpti
     return [
         optimizer
         for optimizer in optimizers
-        if not optimizer.workers.are_identical or hasattr(optimizer.inner, "eval")
+        if not optimizer.workers.keeper.are_identical or hasattr(optimizer.inner, "eval")
     ]
 
 

@@ -62,7 +62,7 @@ class Loads:
             return
         if self._changed() and not self._has_state:
             steps = optimizer.clock - self._loaded_at
-            if not is_routine_load(optimizer.method, optimizer.workers.steering, steps):
+            if not is_routine_load(optimizer.method, optimizer.workers.state.steering, steps):
                 optimizer.reset_memory()
             self._loaded_at = optimizer.clock
         self.clear()

@@ -79,10 +79,12 @@ class Workers:
 
     @property
     def engine(self) -> Any:
+        """The ``Engine``, which each adapter knows as its own subclass."""
         return self.keeper.context.engine
 
     @property
     def shards(self) -> Any:
+        """The transport to the other shards of this replica, as the adapter has made it."""
         return self.keeper.context.shards
 
     @property
@@ -92,14 +94,6 @@ class Workers:
     @property
     def is_left_out(self) -> bool:
         return self.keeper.workers.is_left_out
-
-    def __getattr__(self, name: str) -> Any:
-        holders = self.keeper.state, self.keeper.context, self.keeper
-        return getattr(next((each for each in holders if hasattr(each, name)), self.keeper), name)
-
-    def declare_identical(self) -> None:
-        """Take note that nothing has to be averaged before the workers can stay identical."""
-        self.keeper.are_identical = True
 
     def atomically(self, call: Callable[[], Result]) -> Result:
         """Run collective calls that an elastic job repeats as a whole if a worker dies in them."""

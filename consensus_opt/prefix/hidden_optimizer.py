@@ -47,8 +47,8 @@ class HiddenOptimizer(ConsensusOptimizer):
         job.script.find_views(Engine(optimizer).parameters())
         super().__init__(optimizer, method, broadcast=False, **options)
         self._load(carried)
-        self.workers.expect_averaged_gradients()
-        if self.workers.needs_own_state:
+        self.workers.keeper.expect_averaged_gradients()
+        if self.workers.keeper.needs_own_state:
             for each in {optimizer, *_sharing_groups(optimizer)}:
                 each.register_state_dict_post_hook(self._add_clock)
         optimizer.register_load_state_dict_post_hook(self._after_load)

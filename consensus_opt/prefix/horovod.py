@@ -261,7 +261,7 @@ def _connect_after_reset(job: PrefixedJob, guards: _Guards, optimizer: Any) -> N
     """Connect the present ranks, with the method of rank 0; collective."""
     from consensus_opt.backends.horovod import allgather_values
 
-    own = {METHOD: describe(optimizer.method)} if optimizer.workers.saves_method else {}
+    own = {METHOD: describe(optimizer.method)} if optimizer.workers.context.saves_method else {}
     optimizer.follow_saved_method({"history": allgather_values(own, "method")[0]})
     optimizer.workers.engine.replica_size = _agree_on_replica_size(job)
     optimizer.set_method(optimizer.method)  # this connects, and lets auto() time its rung anew
@@ -287,7 +287,7 @@ def _scripts_state(optimizer: Any, state: dict[str, Any]) -> Any:
 
     So does a job that has changed its method, which that text names.
     """
-    if not optimizer.workers.needs_own_state:
+    if not optimizer.workers.keeper.needs_own_state:
         return optimizer.inner.state_dict()
     return without_entry(state)
 

@@ -149,16 +149,17 @@ class PrefixedJob:
         workers = optimizer.workers
         workers.monitor.sinks = [*workers.monitor.sinks, *self.sinks(self._optimizers)]
         self._optimizers += 1
-        auto = workers.method.auto
-        if not (workers.method.follows_link or (auto and not auto.link)):  # these time the link
-            workers.monitor.log.bandwidth = small_probe(workers, workers.engine.parameters())
-        if not workers.has_rounds and workers.method.auto is None:
-            if workers.saves_method:
+        auto = optimizer.method.auto
+        if not (optimizer.method.follows_link or (auto and not auto.link)):  # these time the link
+            parameters = workers.engine.parameters()
+            workers.monitor.log.bandwidth = small_probe(workers.context, parameters)
+        if not workers.has_rounds and auto is None:
+            if workers.context.saves_method:
                 self.fall_back("it had done so before its checkpoint")
             if self.options.total_steps is not None:
                 optimizer.total_steps = self.options.total_steps
             return None
-        self._logs.add(workers.monitor.log, workers.diagnostics)
+        self._logs.add(workers.monitor.log, workers.context.diagnostics)
 
         def make_supervisor() -> Supervisor:
             written = weights or Weights(optimizer.models)
@@ -170,7 +171,7 @@ class PrefixedJob:
         followed = self.training.follow(optimizer)
         if supervisor is not None:
             self.training.supervise(followed, supervisor)
-        if workers.method.auto is not None:
+        if auto is not None:
             follower = AutoFollower(self, optimizer, followed, make_supervisor)
             register_load_hook(partial(follower.after_loading_workers, optimizer))
         elif supervisor is not None:

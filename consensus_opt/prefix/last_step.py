@@ -136,7 +136,7 @@ class Training:
         followed = Followed(_Progress(names_saved_model=names_saved_model))
         monitor = optimizer.workers.monitor
         monitor.saves.stop()
-        optimizer.workers.diagnostics.watch(None)  # the first step may be the same on all
+        optimizer.workers.context.diagnostics.watch(None)  # the first step may be the same on all
         monitor.log.saved_model = followed.progress.saved_model
         monitor.log.missing_mean = followed.progress.final_warning
         hook = optimizer.register_step_pre_hook(partial(self._before_step, followed))
@@ -144,7 +144,7 @@ class Training:
         optimizer._optimizer_step_pre_hooks.move_to_end(hook.id, last=False)  # type: ignore[attr-defined]
         followed.hook = optimizer.register_step_post_hook(partial(self._after_step, followed)).id
         timeout = getattr(optimizer.transport.levels()[-1], "timeout", TIMEOUT)
-        explain_long_wait(optimizer.workers.guard, timeout)
+        explain_long_wait(optimizer.workers.context.guard, timeout)
         return followed
 
     def supervise(self, followed: Followed, supervisor: Supervisor) -> None:
@@ -243,7 +243,7 @@ class Training:
             each.of_others = 0 if each is progress else max(each.of_others, progress.clock)
         interval = step - progress.training_step
         progress.training_step = step
-        progress.needs_average = not optimizer.workers.are_identical
+        progress.needs_average = not optimizer.workers.keeper.are_identical
         last_step = progress.last_step
         if last_step is None or not optimizer.workers.has_rounds:
             return
@@ -274,7 +274,7 @@ def _average(optimizer: ConsensusOptimizer, supervisor: Supervisor | None) -> No
     if supervisor is not None:
         supervisor.common_model.statistics.repair()
         supervisor.common_model.forget()  # a rank that is behind may still ask for the mean
-    workers.drain()
+    workers.keeper.drain()
     with ExitStack() as stack:
         for buffer in (each for model in optimizer.models for each in model.buffers()):
             if not buffer.is_inference():

@@ -86,7 +86,7 @@ class MeanOnRequest:
         This rank may read the last mean for as long as the owner lives. If it ``is_sharded``, each
         shard of a worker offers other rows.
         """
-        own = [workers.transport.rank, workers.shards.rank if is_sharded else 0]
+        own = [workers.context.transport.rank, workers.shards.rank if is_sharded else 0]
         places = gather_numbers(ranks, own).tolist()
         self._rank = ranks.rank
         self._ranks = range(ranks.size)
@@ -97,7 +97,7 @@ class MeanOnRequest:
         device = workers.parameters().device
         self._gpu = device if device.type == "cuda" else None
         self._peers = Peers(ranks, self._answer)
-        workers.latest_mean.around_round = partial(self.changing, moves_base=True)
+        workers.context.latest_mean.around_round = partial(self.changing, moves_base=True)
         leave = partial(self._leave, weakref.ref(owner))
         weakref.finalize(workers, threads.start, leave, _THREAD).atexit = False
         self._at_exit = Finalize(None, self._leave, exitpriority=2)  # also in a forked rank

@@ -71,7 +71,7 @@ class Run:
 
     def reference(self) -> Tensor:
         """Return the reference copy as such rows."""
-        rows = self.optimizer.workers.common_values().rows()
+        rows = self.optimizer.workers.keeper.common_values().rows()
         return torch.cat(rows, -1).view(len(self.workers), -1)
 
     def distance(self) -> float:
@@ -89,11 +89,11 @@ class Run:
 def assert_one_reference(optimizer: ConsensusOptimizer, group: Any = None) -> None:
     """All ranks hold the same reference copy, which factors have moved; a collective call."""
     optimizer.mean_of(0)  # no message stays in flight
-    reference = torch.cat(optimizer.workers.common_values().rows(), -1)
+    reference = torch.cat(optimizer.workers.keeper.common_values().rows(), -1)
     every: list[Any] = [None] * dist.get_world_size(group)
     dist.all_gather_object(every, reference, group)
     assert all(torch.equal(each, every[0]) for each in every)
-    assert optimizer.workers.compressors[0].buffers[1].any()
+    assert optimizer.workers.state.compressors[0].buffers[1].any()
 
 
 def gradient(shape: tuple[int, ...], worker: int, step: int, rank: int) -> Tensor:

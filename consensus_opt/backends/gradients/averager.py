@@ -125,7 +125,7 @@ class GradientAverager:
 
     def _parameters(self) -> list[Tensor]:
         """Return the parameters in an order that all ranks share, and hook the new ones."""
-        named = self._optimizer.workers.inventory.shared()
+        named = self._optimizer.workers.context.inventory.shared()
         for name, parameter in named.items():
             if parameter not in self._names and can_train(parameter):
                 self._hooks.add(parameter, self._on_gradient)
@@ -271,7 +271,7 @@ class GradientAverager:
         self._is_synchronized &= self._call is not Call.STEP  # that call was in a skipped step
         compared: Pending = Done()
         if self._reduction is not None:
-            named = self._optimizer.workers.inventory.shared()
+            named = self._optimizer.workers.context.inventory.shared()
             compared = self._reduction.compare(named, self._has_data)
         changed = self._average(self._buckets)
         compared.wait()

@@ -23,7 +23,7 @@ from consensus_opt.transports.transport import Transport
 def find_route(optimizer: Any, transport: Transport, is_default: bool) -> Route:
     """Return a route for these workers, which ``find_transport`` has made if ``is_default``."""
     workers = optimizer.workers
-    if transport.batch or workers.is_elastic:
+    if transport.batch or workers.context.is_elastic:
         return Route(transport)
     of_engine: Route | None = workers.engine.route(transport)
     if of_engine is not None:

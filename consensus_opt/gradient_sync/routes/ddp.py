@@ -47,7 +47,7 @@ class DDPRoute(Route):
 
     def __init__(self, optimizer: Any, transport: Transport, is_default: bool) -> None:
         super().__init__(transport)
-        self._inventory = optimizer.workers.inventory
+        self._inventory = optimizer.workers.context.inventory
         self._finder = DDPWatch(self._inventory.engine.parameters, self._inventory.models)
         self._without_ddp = HookRoute(optimizer, transport)
         has_peers = is_default and isinstance(transport, TorchTransport) and transport.size > 1

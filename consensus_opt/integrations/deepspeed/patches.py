@@ -81,7 +81,7 @@ def count_steps(engine: Any, consensus: EngineOptimizer) -> None:
     local_step = optimizer.step
     destroy = engine.destroy
     masters: Any = consensus.inner
-    route: Any = consensus.workers.route
+    route: Any = consensus.workers.keeper.route
 
     def update(*args: Any, **kwargs: Any) -> Any:
         route.before_optimizer_step()
@@ -210,7 +210,7 @@ class _GatheredBlock:
         """Broadcast what only the modifier's worker has written; collective over all ranks."""
         consensus = self._consensus
         written = (self._checksums() != self._before).int()
-        if consensus.workers.join is not None:  # ranks without data do not come here
+        if consensus.workers.context.join is not None:  # ranks without data do not come here
             if written.any():
                 raise RuntimeError(
                     "inside join(), what is written in GatheredParameters would stay in one "

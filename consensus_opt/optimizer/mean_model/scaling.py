@@ -46,7 +46,7 @@ class Scaling:
                     "Write normalize=True"
                 )
             return [sizes]
-        if workers.transport.batch and len(widths) == 1:
+        if workers.context.transport.batch and len(widths) == 1:
             raise ValueError(
                 "normalize is True, and all layers of these stacked workers lie in one tensor; "
                 "write normalize=simulation.model"

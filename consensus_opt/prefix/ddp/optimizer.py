@@ -166,7 +166,7 @@ class _OptimizerOfDDP(HiddenOptimizer):
         self.workers.monitor.began -= elapsed  # the first pass has preceded this optimizer
         self._wrappers = wrappers
         self._constructions = wrappers.constructions
-        self._route = cast(_Route, self.workers.route)
+        self._route = cast(_Route, self.workers.keeper.route)
         self._route.add(found)
         self.register_step_pre_hook(self._before_step)
 
@@ -179,6 +179,6 @@ class _OptimizerOfDDP(HiddenOptimizer):
             self._route.add(rebuilt)
             if rebuilt:  # its constructor has given all workers the weights of rank 0
                 self.models.extend(each for each in _modules(rebuilt) if each not in self.models)
-                workers.inventory.keep_local([])  # it may hold more parameters now
+                workers.context.inventory.keep_local([])  # it may hold more parameters now
                 self.reset_memory()
-                workers.expect_averaged_gradients()
+                workers.keeper.expect_averaged_gradients()

@@ -204,10 +204,10 @@ class _QuantizingOptimizer(_OptimizerOfFSDP):
     def _before_update(self, optimizer: Optimizer, *_: Any) -> None:
         if self.workers.engine.begin_step():
             self._open_step = Step(optimizer.step)
-            self.workers.before_update(self._open_step)
+            self.workers.keeper.before_update(self._open_step)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_update(self, *_: Any) -> None:
         if self._open_step is not None:
-            self.workers.after_update(self._open_step)
+            self.workers.keeper.after_update(self._open_step)
             self._open_step = None

@@ -12,11 +12,11 @@ a scaler that has to halve its scale several times loses only two steps for each
 from __future__ import annotations
 
 import math
-from typing import Any
 
 import torch
 from torch import Tensor
 
+from consensus_opt.optimizer.views import Workers
 from consensus_opt.transports.tensors import clear_unless, norms
 
 _SMALL = 8192
@@ -32,7 +32,7 @@ class BadSteps:
         dropped: The steps that the script has skipped without a call of ``step()``.
     """
 
-    def __init__(self, workers: Any) -> None:
+    def __init__(self, workers: Workers) -> None:
         self.is_due = False
         self.is_alert = True
         self.has_shown = False
@@ -43,8 +43,7 @@ class BadSteps:
         self._usual_passes = 1
 
     def _gradients(self) -> list[Tensor]:
-        found: list[Tensor] = self._workers.route.gradients(self._workers.engine.parameters())
-        return found
+        return self._workers.keeper.route.gradients(self._workers.engine.parameters())
 
     def _are_finite(self, gradients: list[Tensor]) -> Tensor:
         """Judge them by their norm as scripts do, which may overflow where no value does."""
@@ -80,7 +79,7 @@ class BadSteps:
             return
         are_finite = self._are_finite(gradients)
         clear_unless(are_finite, gradients)
-        self._workers.route.after_clearing()
+        self._workers.keeper.route.after_clearing()
         if is_reported:
             self._is_healthy = are_finite & self._is_healthy
 
@@ -93,7 +92,7 @@ class BadSteps:
 
     def skip_update(self) -> bool:
         """Leave out the coming update; tell whether the engine's own loss scaler learns of it."""
-        if self._workers.route.skip_update():
+        if self._workers.keeper.route.skip_update():
             return True
         self.clear(is_reported=False)
         self.has_shown = False  # the backward pass of a closure is no sign of a skip

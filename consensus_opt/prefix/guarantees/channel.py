@@ -18,6 +18,7 @@ from torch import Tensor
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.connecting import connect_beside
 from consensus_opt.backends.torch_distributed import TorchTransport
+from consensus_opt.optimizer.views import Workers
 from consensus_opt.transports.tensors import start_copy_to_host
 from consensus_opt.transports.transport import Pending
 
@@ -41,12 +42,14 @@ class Report(NamedTuple):
     buffers: Any = 0
 
 
-def connect_watched(workers: Any, connect: Connect) -> BackendTransport:
+def connect_watched(workers: Workers, connect: Connect) -> BackendTransport:
     """Call ``connect`` so that the workers' own transports notice a rank that fails meanwhile."""
-    levels = [each for each in (workers.shards, *workers.transport.levels()) if each.size > 1]
+    levels = [
+        each for each in (workers.shards, *workers.context.transport.levels()) if each.size > 1
+    ]
     if not levels or not all(isinstance(each, TorchTransport) for each in levels):
         return connect()  # it goes through Horovod, which notices that itself
-    with workers.guard.hold():
+    with workers.context.guard.hold():
         return connect_beside(levels, connect)
 
 

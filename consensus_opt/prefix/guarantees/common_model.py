@@ -153,15 +153,15 @@ class CommonModel:
 
     def after_step(self, workers: Workers, step: int, is_due: bool) -> None:
         """Follow the new values; a collective conversion of them happens only if it ``is_due``."""
-        self._habits.step, self._habits.method = step, workers.method
+        self._habits.step, self._habits.method = step, workers.context.method
         if not self.is_current:
             self._attach()
-        source = workers.common_values()
+        source = workers.keeper.common_values()
         if (tensors := self.weights.tensors(source.x)) is not self._tensors:
             self._tensors = tensors
             self._positions = {id(each): position for position, each in enumerate(tensors)}
             self.watched = tensors if self.weights.has_whole_tensors else []
-        self._unseen.note(tensors, workers.writes)
+        self._unseen.note(tensors, workers.state.writes)
         with self.mean.changing():
             self.mean.withdraw()
             if not self.weights.needs_all_shards:

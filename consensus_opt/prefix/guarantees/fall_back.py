@@ -13,6 +13,7 @@ from torch.utils.hooks import RemovableHandle
 
 from consensus_opt.gradient_sync.identical import average_differing, make_identical
 from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.optimizer.views import Workers
 from consensus_opt.patching import patched
 from consensus_opt.prefix.guarantees import obstacles
 from consensus_opt.prefix.guarantees.averages import MovingAverages
@@ -72,8 +73,8 @@ class FallBack:
     def _averaged_parameters(self) -> list[Tensor]:
         """Return the other parameters that the plain library would keep equal on all ranks."""
         workers = self._workers
-        if workers.route.averages_whole_model:
-            return list(workers.inventory.untrained().values())
+        if workers.keeper.route.averages_whole_model:
+            return list(workers.context.inventory.untrained().values())
         if any(True for model in self._optimizer.models for _ in model.parameters()):
             return []
         # The optimizer holds no parameter of any module, so it may hold their master copies.
@@ -120,7 +121,7 @@ class FallBack:
 
     def is_due(self) -> bool:
         """Tell whether there is an obstacle, or another optimizer has met one."""
-        self.reason = self.reason or self._workers.route.obstacle()
+        self.reason = self.reason or self._workers.keeper.route.obstacle()
         return bool(self.reason) or not self._job.options.has_local_steps
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -132,7 +133,9 @@ class FallBack:
         self._common_model.statistics.repair()
         shares_work = self.reason == obstacles.COMMUNICATES and workers.engine.lr() > 0
         if shares_work and not obstacles.workers_differ(workers):
-            workers.declare_identical()  # a rank's state is that of its share, and has no mean
+            workers.keeper.are_identical = (
+                True  # a rank's state is that of its share, and has no mean
+            )
         self._optimizer.set_method(self._job.options.method)
         context = workers.context_for(self._optimizer.inner)
         with context.guard.hold():
@@ -172,7 +175,8 @@ class FallBack:
             ConsensusOptimizer.synchronize(optimizer)  # under Horovod that name is for gradients
 
 
-def _ranks_of_worker(workers: Any) -> set[int]:
-    *inside, across = workers.transport.levels()
+def _ranks_of_worker(workers: Workers) -> set[int]:
+    levels: Any = workers.context.transport.levels()
+    *inside, across = levels
     parts = [each for each in (*inside, workers.shards) if each.size > 1]
     return {across.job_ranks[across.rank], *(rank for each in parts for rank in each.job_ranks)}

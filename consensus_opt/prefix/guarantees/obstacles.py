@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
+from consensus_opt.optimizer.views import Workers
 from consensus_opt.prefix.guarantees.collectives import ScriptCollectives
 from consensus_opt.rounds.agreement.alignment import differing
 from consensus_opt.rounds.agreement.handshake import Call
@@ -33,12 +34,12 @@ _CHANGES = 2
 """One change of a parameter may be a load; so many show that it is trained."""
 
 
-def workers_differ(workers: Any) -> bool:
+def workers_differ(workers: Workers) -> bool:
     """Tell whether the workers hold different parameters; collective."""
     workers.handshake(Call.DISTANCE)
-    with workers.guard.hold():
+    with workers.context.guard.hold():
         tensors = workers.parameters().tensors
-        return bool(differing(tensors, workers.transport.levels(), workers.shards))
+        return bool(differing(tensors, workers.context.transport.levels(), workers.shards))
 
 
 class UpdateWatch:

@@ -34,7 +34,7 @@ def start_common_model(
         if not all(fits):
             return f"their common model takes {size}, which rank {fits.index(0)} cannot spare"
         note = f"Their common model takes up to {size} on each rank."
-    workers.latest_mean.is_wanted = True
+    workers.context.latest_mean.is_wanted = True
     is_sharded = not common_model.weights.needs_all_shards
     common_model.mean.connect(ranks, workers, is_sharded, common_model)
     log = workers.monitor.log
@@ -51,4 +51,4 @@ def _copies_to_come(optimizer: ConsensusOptimizer) -> float:
     workers = optimizer.workers
     if not workers.engine.state:
         return _MOMENTS + 1
-    return 1 if optimizer.method.auto is None else 1 - 1 / workers.ranks_per_node
+    return 1 if optimizer.method.auto is None else 1 - 1 / workers.context.ranks_per_node

@@ -93,9 +93,9 @@ class Supervisor:
         self._held: object = None
         self._late_hooks = LateHooks()
         self.bad_steps = BadSteps(workers)
-        self._buffers = BroadcastBuffers(workers.inventory)
+        self._buffers = BroadcastBuffers(workers.context.inventory)
         ranks = self.channel.transport
-        statistics = Statistics(workers.inventory, ranks, connect)
+        statistics = Statistics(workers.context.inventory, ranks, connect)
         self.common_model = CommonModel(optimizer, weights, statistics)
         self.fall_back = FallBack(job, optimizer, self.common_model)
         self.fall_back.reason = start_common_model(optimizer, self.common_model, ranks)
@@ -202,7 +202,7 @@ class Supervisor:
     def _claim_parameters(self) -> None:
         """Take over from the optimizers and common models whose parameters this one holds."""
         script = self._script
-        held = self._workers.inventory.shared()
+        held = self._workers.context.inventory.shared()
         if held is self._held and not self._is_superseded:
             return
         self._held = held
@@ -248,7 +248,7 @@ class Supervisor:
 
     def _send(self) -> Message | None:
         """Start this rank's report, and return its message if it tells of a written buffer."""
-        follows_ddp = bool(self._workers.route.broadcasts_buffers())
+        follows_ddp = bool(self._workers.keeper.route.broadcasts_buffers())
         found = self.fall_back.report(self._takes_turn("averages", 1, _AVERAGES_INTERVAL))
         report = found._replace(
             has_bad_gradient=self.bad_steps.take_report(),
@@ -274,7 +274,7 @@ class Supervisor:
         self.fall_back.reason = self.fall_back.reason or self.fall_back.find_reason(reports)
         if any(reports.has_bad_gradient):
             say_on_rank_0(
-                f"By step {self._workers.clock}, rank {reports.has_bad_gradient.index(1)} had a "
+                f"By step {self.optimizer.clock}, rank {reports.has_bad_gradient.index(1)} had a "
                 "gradient that was not finite, and has dropped it. All ranks skip one of the next "
                 "steps in its place, whose gradients are NaN. Further ones are not reported.",
                 topic="bad step",
@@ -290,7 +290,7 @@ class Supervisor:
             self._read(self._start_gather(Report()))
 
     def _follow_buffer_rule(self) -> None:
-        rule = self._workers.route.broadcasts_buffers()
+        rule = self._workers.keeper.route.broadcasts_buffers()
         self.optimizer.mean_model.other_buffers = "local" if rule is False else "rank 0"
         if rule and (self._buffers.may_differ or self._is_first_step):
             self._buffers.broadcast(self.channel.transport)
@@ -312,7 +312,9 @@ class Supervisor:
         """
         workers = self._workers
         common_model = self.common_model
-        if self.fall_back.reason or not (self.is_active and (self.steps_taken or workers.clock)):
+        if self.fall_back.reason or not (
+            self.is_active and (self.steps_taken or workers.state.clock)
+        ):
             return
         common_model.forget()
         common_model.statistics.note()
@@ -320,7 +322,9 @@ class Supervisor:
         common_model.renew(workers, self.steps_taken)
         if not obstacles.workers_differ(workers):  # after the last step, the reference is older
             common_model.use_mean(self._copy_of_weights().rows)
-        elif not common_model.has_values and (self.steps_taken or workers.method.topology is None):
+        elif not common_model.has_values and (
+            self.steps_taken or workers.context.method.topology is None
+        ):
             self.use_true_mean()
 
     @torch.inference_mode(False)
@@ -336,13 +340,15 @@ class Supervisor:
         """Let the true mean be the common model until the next step; collective."""
         workers = self._workers
         common_model = self.common_model
-        is_wanted = self.is_active and workers.method.exact_mean and not self._is_paused
+        is_wanted = self.is_active and workers.context.method.exact_mean and not self._is_paused
         if not (is_wanted and common_model.lacks_mean):
             return
         workers.handshake(Call.AVERAGED)
-        with workers.guard.hold():
+        with workers.context.guard.hold():
             mean = self._copy_of_weights()
-            Pipeline(transfers(workers.transport, mean, None), workers.transport.window).wait()
+            Pipeline(
+                transfers(workers.context.transport, mean, None), workers.context.transport.window
+            ).wait()
             common_model.statistics.send(waits=True)
         common_model.use_mean(mean.rows)
 

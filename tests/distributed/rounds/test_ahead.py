@@ -157,7 +157,7 @@ def a_call_after_one_worker_has_dropped_its_round_leaves_all_on_one_part(job: Jo
         job.optimizer.reset_memory()
     job.optimizer.mean_of(0)
     job.step(3)
-    turns = job.optimizer.connect().gather(torch.tensor([job.optimizer.workers.exchanges]))
+    turns = job.optimizer.connect().gather(torch.tensor([job.optimizer.workers.state.exchanges]))
     assert len(turns.unique()) == 1
 
 

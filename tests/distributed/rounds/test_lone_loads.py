@@ -137,7 +137,7 @@ def a_rate_on_the_second_ranks_leaves_all_in_step(name: str) -> None:
     node = Node(name).train(3)
     node.optimizer.param_groups[0]["lr"] *= 0.1 if node.rank % 2 else 1
     steering: list[Any] = [None] * 4
-    dist.all_gather_object(steering, repr(node.train(9).optimizer.workers.steering))
+    dist.all_gather_object(steering, repr(node.train(9).optimizer.workers.state.steering))
     assert len(set(steering)) == 1
 
 

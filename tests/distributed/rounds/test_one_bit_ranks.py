@@ -39,7 +39,7 @@ def assert_one_reference(wrap: Any, rank: int) -> None:
         with warnings.catch_warnings():
             warnings.filterwarnings("error", ".*references")
             x = one_bit.train(model, optimizer, [rank // 2], range(one_bit.STEPS))
-        reference = optimizer.workers.compressors[0].buffers[0]
+        reference = optimizer.workers.state.compressors[0].buffers[0]
         optimizer.mean_of(0)
         dist.all_gather_object(every := [None] * dist.get_world_size(), (x, reference))
         assert 0 < (every[rank][0] - every[rank ^ 1][0]).abs().max() < 0.01, name

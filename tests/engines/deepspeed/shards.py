@@ -188,7 +188,7 @@ def are_rows_of_weights(engine: Any) -> bool:
     """Tell whether each matrix that this rank factors consists of whole rows of a weight."""
     full = [safe_get_full_fp32_param(p) for p in engine.module.parameters()]
     rows = {tuple(row) for weight in full if weight.dim() == 2 for row in weight.tolist()}
-    batches = consensus_of(engine).workers.compressors[0]._model.matrices
+    batches = consensus_of(engine).workers.state.compressors[0]._model.matrices
     found = {tuple(row) for batch in batches for matrix in batch for row in matrix.tolist()}
     return len(found) > 64 and found <= rows
 
@@ -207,7 +207,9 @@ def shards_of_low_rank(folder: Path) -> dict[str, Any]:
             "went on": whole(resumed) == whole(engine),
             "agree": rounded(resumed),
             "has rows": are_rows_of_weights(resumed),
-            "sent factors": bool(consensus_of(resumed).workers.compressors[0].buffers[1].any()),
+            "sent factors": bool(
+                consensus_of(resumed).workers.state.compressors[0].buffers[1].any()
+            ),
         }
     return results
 

@@ -121,7 +121,9 @@ def train_beside_plain_ranks(rank: int, folder: Path) -> None:
         )
         expected = one_bit.train(*stacked, list(range(size)), range(steps))
         torch.testing.assert_close(found, expected[rank], rtol=0, atol=1e-6 * (name == "ring"))
-        own, of_all = (each.workers.compressors[0].buffers[0] for each in (optimizer, stacked[1]))
+        own, of_all = (
+            each.workers.state.compressors[0].buffers[0] for each in (optimizer, stacked[1])
+        )
         assert torch.equal(own.view(torch.int32), of_all[rank].view(torch.int32)), name
     assert launches.keys() == (KERNELS.keys() if rank == 1 else set())
 

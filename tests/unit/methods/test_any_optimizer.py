@@ -49,13 +49,13 @@ def sgd_with_eps(parameters: Any, lr: float) -> optim.SGD:
 )
 def test_an_optimizer_is_judged_by_what_it_does(inner: Any, normalizes: bool) -> None:
     run = Run(controlled_streaming(), 4, partial(inner, lr=0.01)).train(3)
-    assert run.optimizer.workers.normalizes is normalizes  # it is None unless it was measured
+    assert run.optimizer.workers.state.normalizes is normalizes  # it is None unless it was measured
 
 
 def test_the_gradients_of_a_closure_are_measured() -> None:
     run = Run(controlled_streaming(), 4, partial(Signs, lr=0.01))
     run.optimizer.step(lambda: [setattr(p, "grad", torch.randn_like(p)) for p in run.x] and None)
-    assert run.optimizer.workers.normalizes is True
+    assert run.optimizer.workers.state.normalizes is True
 
 
 @pytest.mark.parametrize(("is_noise", "gain"), [(True, 2.0), (False, 1.0)])

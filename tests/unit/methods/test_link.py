@@ -202,6 +202,6 @@ def test_a_write_costs_one_reference_in_8_bits_which_keeps_zeros_and_catches_up(
     large = [each.bytes_sent for each in training.records if each.bytes_sent > 10_000]
     assert large == [2 * 128 * 34 + 128 * 260]
     assert not weights[:, :5000:2].any()
-    reference = training.optimizer.workers.compressors[0].buffers[0].flatten(1)
+    reference = training.optimizer.workers.state.compressors[0].buffers[0].flatten(1)
     assert torch.equal(reference[0], reference[1])
     assert (reference - weights)[:, 5120:].abs().mean() < 1e-4  # the rounding left 6e-3

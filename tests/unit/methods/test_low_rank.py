@@ -164,7 +164,7 @@ def test_control_lowers_the_rank_until_the_distance_is_at_its_target() -> None:
     ranks, distances = [], []
     for target in 1.5, 3.0:
         run = Run(low_rank(target=target), 2, [(128, 128)]).train(80, rank=8)
-        ranks.append(int(run.optimizer.workers.compressors[0].buffers[0]))
+        ranks.append(int(run.optimizer.workers.state.compressors[0].buffers[0]))
         distances.append(run.distance())
     assert 0 < ranks[1] < ranks[0] < 32
     assert distances[1] / distances[0] == pytest.approx(2, rel=0.35)
@@ -176,7 +176,7 @@ def test_a_resumed_run_is_bitwise_identical(workers: int) -> None:
     whole = make().train(9)
     torch.save(whole.saved(), file := io.BytesIO())
     resumed = make().load(torch.load(io.BytesIO(file.getvalue()), weights_only=True))
-    assert resumed.optimizer.workers.compressors[0].buffers[1].any(), "it has a basis"
+    assert resumed.optimizer.workers.state.compressors[0].buffers[1].any(), "it has a basis"
     assert torch.equal(resumed.train(6).values(), whole.train(6).values())
 
 

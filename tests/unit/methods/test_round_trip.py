@@ -60,7 +60,7 @@ def test_a_write_survives_the_round_and_reaches_the_common_model_in_time(written
     run.optimizer.param_groups[0]["lr"] = 0.0
     for p in run.x:
         p.data.fill_(1.0)
-    run.train(run.optimizer.workers.common_values().age + 1)
+    run.train(run.optimizer.workers.keeper.common_values().age + 1)
     assert (run.reference() == 1).all()
     assert (run.train(8).values() == 1).all()
 

@@ -134,7 +134,7 @@ def test_writes_within_one_cycle_stop_rebuilding_the_reference_until_they_pause(
 def test_a_step_with_several_exchanges_pays_off_one_step_of_a_writes_debt() -> None:
     run = Run(controlled_streaming(share=3), 2).train(3)
     run.x[0].data.mul_(0.999)
-    assert [run.train(1).optimizer.workers.steering.write_debt for _ in range(3)] == [7, 6, 5]
+    assert [run.train(1).optimizer.workers.state.steering.write_debt for _ in range(3)] == [7, 6, 5]
 
 
 @pytest.mark.parametrize(("jumps", "rebuilds"), [(1, 1), (5, 4)])
@@ -165,7 +165,7 @@ def test_a_run_resumes_bitwise_between_writes(wait: bool) -> None:
             run.x[1].data.mul_(0.999 if wait else 1)
             run.x[0].data.mul_(0.999 if step == 4 else 1)
             run.train(1)
-    debts = [run.optimizer.workers.steering.write_debt for run in (resumed, whole)]
+    debts = [run.optimizer.workers.state.steering.write_debt for run in (resumed, whole)]
     assert debts[0] == debts[1] > 0
     assert torch.equal(resumed.values(), whole.values())
     assert same(*(run.optimizer.state_dict()["consensus"]["history"] for run in (resumed, whole)))
@@ -229,14 +229,14 @@ def test_workers_whose_references_differ_say_so_and_repair_it(name: str) -> None
         warnings.filterwarnings("error", ".*references")
         run = Run(*METHODS[name]).train(30)
     usual = run.distance()
-    reference = run.optimizer.workers.compressors[0].buffers[0]
+    reference = run.optimizer.workers.state.compressors[0].buffers[0]
     if name == "ring":
         reference[1] += 0.01
     else:
         reference[1, 3, 7] = reference[1, 3, 7].nextafter(torch.tensor(9.0))
     with pytest.warns(UserWarning, match="references of the compression differ at step 3[12]"):
         run.train(20)
-    reference = run.optimizer.workers.compressors[0].buffers[0]
+    reference = run.optimizer.workers.state.compressors[0].buffers[0]
     assert name == "ring" or same(reference, reference[:1].expand_as(reference))
     assert run.distance() < 1.5 * usual  # on a ring it varies with the number of exchanges
     assert len(rebuilt_at(run)) == 1

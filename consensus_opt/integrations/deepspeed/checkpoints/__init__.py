@@ -245,7 +245,7 @@ class _Checkpoints:
         files = (each for each in candidates if each.name not in names)
         state: dict[str, Any] = next((read(each) for each in files if each.is_file()), {})
         consensus = self._consensus
-        if state or consensus._is_scripts_own or not consensus.workers.needs_own_state:
+        if state or consensus._is_scripts_own or not consensus.workers.keeper.needs_own_state:
             consensus.load_state_dict(state)
         else:  # the job has added the prefix, whose --total-steps includes the earlier steps
             self._start_at_engines_step()
