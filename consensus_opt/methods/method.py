@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, fields
+from typing import Any
 
 from consensus_opt.compression.parameters import KINDS, LOW_RANK, model_compressor
 from consensus_opt.errors import integer_field, switch_fields
+from consensus_opt.methods import tuning
 from consensus_opt.methods.auto import Auto
 from consensus_opt.methods.averaging import (
     AllReduce,
@@ -23,6 +25,7 @@ from consensus_opt.methods.parts import Parts, check_pull
 from consensus_opt.methods.schedules import Constant, LrPower
 from consensus_opt.methods.steering import Steering
 from consensus_opt.methods.timing import Every, PostLocal, QuadraticSync, Timing
+from consensus_opt.migrations.pickles import upgrade_method
 from consensus_opt.topology.graphs import Topology
 
 _COMPONENTS = {"timing": "next_round", "average": "matrices", "force": "pull", "control": "decide"}
@@ -68,6 +71,8 @@ class Method:
         check_identical: False turns off the check that quantized gradients keep workers identical.
         exact_mean: False sends the mean model in 4 bits, if all workers exchange one-bit messages.
         auto: The settings of ``auto()``, if the job chooses its method itself.
+        round_trip: The steps from the launch of a streamed round until it is applied and the next
+            begins. Above 1, ``timing`` has to be ``PostLocal(1, round_trip)``.
     """
 
     timing: Timing = Every(1)
@@ -86,6 +91,7 @@ class Method:
     check_identical: bool = field(default=True, repr=False)  # it changes no result
     exact_mean: bool = field(default=True, repr=False)  # it does not change the training
     auto: Auto | None = field(default=None, repr=False)  # it only leads to the next method
+    round_trip: int = 1
 
     @property
     def takes_plain_mean(self) -> bool:
@@ -143,13 +149,6 @@ class Method:
         return self.control if isinstance(self.control, Steering) else None
 
     @property
-    def round_trip(self) -> int:
-        """The steps from the launch of a steered round until it is applied and the next begins."""
-        timing = self.timing
-        is_long = self.steering and isinstance(timing, PostLocal) and timing.until == 1
-        return getattr(timing, "period", 1) if is_long else 1
-
-    @property
     def follows_link(self) -> bool:
         """Whether control takes its budget from the link, which rare messages then spare too."""
         return self.steering is not None and self.steering.follows_link
@@ -192,6 +191,10 @@ class Method:
         return self.keeps_workers_identical or bool(self.keeps)
 
     @property
+    def _sends_one_part(self) -> bool:
+        return self.control == Steering(share=1 / self.cycle)
+
+    @property
     def name(self) -> str:
         """The recipe that makes methods of this kind."""
         if self.gradient_bits:
@@ -199,7 +202,9 @@ class Method:
         if self.pushes:
             return "dppf"
         if self.parts is not None:
-            return "controlled_streaming" if self.steering else "streaming"
+            has_own_parts = self.cycle != tuning.PARTS or not model_compressor(self.compress)
+            is_fixed = self.steering is None or (self._sends_one_part and has_own_parts)
+            return "streaming" if is_fixed else "controlled_streaming"
         if self.outer is not None:
             return "slowmo" if self.outer.follows_lr else "diloco"
         kinds = map(type, (self.control, self.average, self.force.pull, self.timing))
@@ -243,6 +248,7 @@ class Method:
                 f"compress is {self.compress!r}; it must be one of {tuple(KINDS)}; write "
                 "local_sgd(4, compress='bf16')"
             )
+        self._default_to_one_part()
         self._check_background()
         self._check_low_rank()
         self._check_parts()
@@ -250,6 +256,15 @@ class Method:
         self._check_gradient_bits()
         self._check_switch("check_identical", recipe="quantized_gradients")
         self._check_exact_mean()
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(upgrade_method(state))
+        self._default_to_one_part()
+
+    def _default_to_one_part(self) -> None:
+        """Give plain streamed rounds their control, which is a fixed share of one part."""
+        if self.parts and (self.control, self.timing) == (Fixed(), Every(1)) and not self.pushes:
+            object.__setattr__(self, "control", Steering(share=1 / self.cycle))
 
     def _check_exact_mean(self) -> None:
         self._check_switch("exact_mean", recipe="controlled_streaming")
@@ -322,10 +337,15 @@ class Method:
             )
 
     def _check_round_trip(self) -> None:
+        integer_field(self, "round_trip", "controlled_streaming(round_trip=4)")
         if self.round_trip == 1:
             return
-        assert self.steering is not None
-        assert self.parts is not None
+        if not (self.steering and self.parts and self.timing == PostLocal(1, self.round_trip)):
+            raise ValueError(
+                f"round_trip is {self.round_trip}, which needs streamed rounds with that period, "
+                f"and the method has {self.timing}, {self.control} and parts={self.parts}; write "
+                f"controlled_streaming(round_trip={self.round_trip})"
+            )
         if self.topology is not None or self.steering.max_exchanges or self.parts.delay > 1:
             raise ValueError(
                 f"round_trip is {self.round_trip}, for one round at a time among all workers, and "
@@ -369,7 +389,8 @@ class Method:
                 f"pull is {self.parts.pull}, with which gossip in one bit diverges; it must be at "
                 "most 1; write pull=0.75"
             )
-        if not compresses_model and (self.steering or self.parts.delay > 1):
+        is_steered = self.steering is not None and not self._sends_one_part
+        if not compresses_model and (is_steered or self.parts.delay > 1):
             raise ValueError(
                 f"compress is {self.compress!r}, and a streamed round takes control or a delay "
                 "only in one bit; write compress='1bit'"

@@ -116,13 +116,13 @@ def controlled_streaming(
             f"tolerance is {tolerance!r}; it must be above 0, and for identical workers there is "
             "the method quantized_gradients; write quantized_gradients()"
         )
-    method = streaming(tuning.PARTS, translate=translate, compress="1bit", topology=topology)
-    assert method.parts is not None
+    average = AllReduce() if topology is None else Gossip(_resolve(topology))
     control = Steering(target, max_bytes, max_exchanges, share, wait, tolerance, min_share)
-    parts = replace(method.parts, delay=delay)
+    parts = Parts(tuning.PARTS, streamed.pull_of(average, compress), delay)
     if compress == LOW_RANK:  # a round changes all values, so no other is in flight with it
         parts = replace(parts, delay=1)
-    method = replace(method, control=control, parts=parts, exact_mean=exact_mean, compress=compress)
+    method = Method(average=average, control=control, overlap=True, compress=compress, parts=parts)
+    method = replace(method, translate=translate, exact_mean=exact_mean)
     round_trip = integer(round_trip, "round_trip", "controlled_streaming(round_trip=4)")
     return method if round_trip == 1 else streamed.with_long_rounds(method, round_trip)
 
@@ -151,7 +151,9 @@ def streaming(
     topology: AnyTopology | None = None,
     delay: int = 1,
 ) -> Method:
-    """In every step, average one of ``period`` parts of the model while gradients are computed.
+    """``controlled_streaming(share=1 / period)``, with a choice of the message and of the pull.
+
+    Every step averages one of ``period`` parts of the model while gradients are computed.
 
     Args:
         period: Steps until a parameter is averaged again.
@@ -162,12 +164,11 @@ def streaming(
         topology: Gossip over this graph. Each part goes through all phases of a time-varying one.
         delay: With "1bit", the number of steps that a round may stay in flight; at most ``period``.
     """
-    average = AllReduce() if topology is None else Gossip(_resolve(topology))
-    pull = streamed.pull_of(average, compress) if pull is tuning.PULL else pull  # unless given
-    parts = Parts(integer(period, "period", "streaming(period=4)"), pull, delay)
-    return Method(
-        average=average, overlap=True, compress=compress, parts=parts, translate=translate
-    )
+    period = integer(period, "period", "streaming(period=4)")
+    method = controlled_streaming(share=1 / period, translate=translate, topology=topology)
+    if pull is tuning.PULL:  # it was not given
+        pull = streamed.pull_of(method.average, compress)
+    return replace(method, compress=compress, parts=Parts(period, pull, delay))
 
 
 def local_sgd(period: int, **options: Unpack[Options]) -> Method:

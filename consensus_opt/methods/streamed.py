@@ -33,4 +33,5 @@ def with_long_rounds(method: Method, steps: int) -> Method:
         )
     control = replace(method.steering, max_exchanges=0)
     parts = replace(method.parts, delay=1)
-    return replace(method, timing=PostLocal(1, steps), control=control, parts=parts)
+    timing = PostLocal(1, steps)
+    return replace(method, timing=timing, control=control, parts=parts, round_trip=steps)

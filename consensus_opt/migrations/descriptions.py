@@ -21,6 +21,9 @@ def _upgraded(value: Any) -> Any:
     arguments = {name: _upgraded(each) for name, each in value["arguments"].items()}
     if "gradient_bits" in arguments:
         arguments.pop("column_scales", None)
+        control, timing = (arguments[name].get("type") for name in ("control", "timing"))
+        if (control, timing) == ("Steering", "PostLocal"):
+            arguments["round_trip"] = arguments["timing"]["period"]
     if path == "consensus_opt.methods._auto:Decision":
         arguments = _decision(arguments)
     if path.startswith(("consensus_opt.", "torch.optim.")):

@@ -49,6 +49,13 @@ def upgrade_optimizer(state: dict[str, Any]) -> dict[str, Any]:
     return added | state | {"settings": (timeout, replica_size, int(broadcast or 0))}
 
 
+def upgrade_method(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of a pickled ``Method``; up to 0.7.0 its timing implied ``round_trip``."""
+    control, timing = (type(fields.get(name)).__name__ for name in ("control", "timing"))
+    is_long = (control, timing) == ("Steering", "PostLocal")
+    return {"round_trip": fields["timing"].period if is_long else 1} | fields
+
+
 def _find(module: str, name: str) -> object:
     if name not in _OLD_MODULES[module]:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")

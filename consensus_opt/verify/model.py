@@ -93,7 +93,7 @@ class Data:
         if task.method.keeps_workers_identical and len(self._shape) == 2:
             scales /= 2 ** (torch.arange(self._shape[1]) % 5)
             scales[1] = 0
-        if task.method.steering is None and task.method.auto is None:
+        if task.method.name != "controlled_streaming" and task.method.auto is None:
             self._pool = _integers(most, device)
         else:
             noise = max(1, most // 8)

@@ -62,7 +62,6 @@ def _settings(method: Method) -> dict[str, Any]:
     """Return what a method holds, under the names that recipes have for it."""
     force, parts, outer = method.force, method.parts, method.outer
     found: dict[str, Any] = {"bits": method.gradient_bits, "pull": force.pull}
-    found["round_trip"] = method.round_trip
     for holder in (method.timing, method.average, method.control, method.auto, method):
         found |= getattr(holder, "__dict__", {})
     found |= {"lam": force.push} if force.radius is None else {"radius": force.radius}

@@ -1,9 +1,9 @@
 """Rescales the optimizer's settings from the batch of all n workers to the batch of one.
 
 An adaptive optimizer moves the workers' mean less than DDP's model, by a *shortfall* of up to
-sqrt(n). Under ``Steering`` the headers measure it (``methods/motion.py``). Without them, and under
-``torch.compile``, it is taken to be sqrt(n). The first updates show whether the optimizer is
-adaptive (``linearity.py``). SGD needs no rescaling, and LARS must not get any
+sqrt(n). With signs or low rank the headers measure it (``methods/motion.py``). With other messages,
+and under ``torch.compile``, it is taken to be sqrt(n). The first updates show whether the optimizer
+is adaptive (``linearity.py``). SGD needs no rescaling, and LARS must not get any
 (``trust_ratio.py``).
 
 - The learning rate is multiplied by the shortfall, but not beyond its own peak: where it is high
@@ -124,14 +124,18 @@ class Translation(Extension):
         shortfall = math.sqrt(workers)
         if is_compiled:
             return _capped(context, state, shortfall, peak, is_compiled)
-        if context.method.steering is not None:
+        if _is_measured(context):
             shortfall = state.steering.motion.shortfall(workers)
         if parts.is_awaited(context, state):
             peak *= blocking_cap(context.engine.lr(), peak)
         found = _capped(context, state, shortfall, peak, is_compiled)
-        if context.method.steering is not None:
+        if _is_measured(context):
             found = _lifted(found, state.steering.descent, workers)
         return found._replace(max_alpha=alpha_cap(state.clock))
+
+
+def _is_measured(context: Context) -> bool:
+    return context.method.steering is not None and context.method.measures_updates
 
 
 def _has_trust_ratio(context: Context) -> bool:
@@ -160,7 +164,7 @@ def _capped(
     """Return the factors that make up for a shortfall, as far as the learning rate may rise."""
     lr = context.engine.lr()
     rms = state.steering.coarse_rms if is_compiled else state.steering.rms
-    most = max(peak_lr, tuning.SMALL_RATE * rms if context.method.steering else 0.0)
+    most = max(peak_lr, tuning.SMALL_RATE * rms if _is_measured(context) else 0.0)
     return Factors(min(shortfall, most / lr) if 0 < lr < most else 1.0, shortfall)
 
 

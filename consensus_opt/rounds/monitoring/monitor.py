@@ -10,6 +10,7 @@ from multiprocessing.util import Finalize
 import torch
 
 from consensus_opt.backends.route import Route
+from consensus_opt.compression.parameters import model_compressor
 from consensus_opt.methods.control import KeepBelow
 from consensus_opt.methods.steering import Steering
 from consensus_opt.methods.steering_state import Reading
@@ -239,7 +240,8 @@ def _distance(flight: Flight) -> tuple[float | None, str]:
 
 def _bits(flight: Flight) -> float | None:
     part = flight.plan.part
-    if flight.context.method.steering is None:
+    method = flight.context.method
+    if method.steering is None or not model_compressor(method.compress):
         return None
     return part.bits * part.size / part.total
 

@@ -7,7 +7,7 @@ from importlib import import_module
 
 import pytest
 
-from consensus_opt import Method, quantized_gradients
+from consensus_opt import Fixed, Method, controlled_streaming, quantized_gradients, streaming
 from consensus_opt.migrations.pickles import MOVED
 
 
@@ -40,3 +40,11 @@ def test_a_method_may_have_been_pickled_with_other_fields() -> None:
     old = Method.__new__(Method)
     vars(old).update(gradient_bits=4, column_scales=False)
     assert pickle.loads(pickle.dumps(old)) == quantized_gradients()
+
+
+def test_pickled_streaming_methods_get_their_control_and_their_round_trip() -> None:
+    fixed, far = streaming(), controlled_streaming(round_trip=4)
+    vars(fixed)["control"] = Fixed()
+    del vars(far)["round_trip"]
+    assert pickle.loads(pickle.dumps(fixed)) == streaming()
+    assert pickle.loads(pickle.dumps(far)) == controlled_streaming(round_trip=4)
