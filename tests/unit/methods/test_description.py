@@ -93,7 +93,10 @@ def in_format_16(value: Any) -> Any:
     elif is_dataclass(value):
         key, kind = "class", type(value)
         given = {each.name: getattr(value, each.name) for each in fields(value)}
-        given |= {"column_scales": None} if kind is co.Method else {}
+        if kind is co.Method:
+            del given["round_trip"]
+            given["column_scales"] = None
+            given["control"] = co.Fixed() if value.name == "streaming" else value.control
     else:
         return {"object": f"<function {value.__qualname__}>"} if callable(value) else value
     arguments = {name: in_format_16(each) for name, each in given.items()}
