@@ -6,7 +6,10 @@ from collections.abc import Mapping
 from typing import Any, TypeAlias
 
 from consensus_opt.methods import Method
+from consensus_opt.methods.description.calls import RECIPES
 from consensus_opt.methods.description.reading import read_method
+
+__all__ = ["RECIPES", "method_from_json"]
 
 MethodLike: TypeAlias = str | dict[str, Any] | Method
 
