@@ -9,6 +9,7 @@ from functools import cache
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import numpy as np
 import pytest
 
 from tests.differential.habits.scripts import FALLBACKS, Outcome, Script, draw
@@ -87,7 +88,9 @@ def assert_are_as_expected(
             assert other.final == first.final, script
         if has_one_model and script.evaluator != "rank 0":
             assert other.results[before_first_step:] == first.results[before_first_step:], script
-    if len(first.results) == len(plain.results):
+    # The buffer is written late, so it tells to which of its first models a script has gone back.
+    early_bests = {int(np.argmin(each.results[:4])) for each in (first, plain)}
+    if len(first.results) == len(plain.results) and not (script.goes_back and len(early_bests) > 1):
         assert first.buffer == plain.buffer, script
     evaluated, loaded = first.best
     assert loaded == pytest.approx(evaluated, rel=1e-6), script
