@@ -203,9 +203,7 @@ def simulate(task: Task, workers: int, device: torch.device) -> list[Tensor]:
     weights = [nn.Parameter(each) for each in zeros]
     history = [each.new_zeros(task.steps + 1, *each.shape) for each in zeros]
     transport = StackedTransport(workers)
-    # The names are those of a Model, because they seed the sketches of the gradients.
-    inner = task.inner([(f"layers.{layer}.weight", each) for layer, each in enumerate(weights)])
-    optimizer = ConsensusOptimizer(inner, task.method, transport=transport)
+    optimizer = ConsensusOptimizer(task.inner(weights), task.method, transport=transport)
     for step in range(task.steps):
         for weight, of_layer in zip(weights, data, strict=True):
             weight.grad = of_layer.of_workers(workers, step).to(weight)

@@ -124,7 +124,8 @@ class Monitor:
         if not (context.has_rounds and (method.auto is not None or may_fall_back(method))):
             return
         batch = context.transport.batch
-        found = {name: p.grad for name, p in context.inventory.shared().items()}
+        # Names would seed other sketches under each engine, and so lead to other rates.
+        found = {str(position): p.grad for position, p in enumerate(context.trained(()))}
         dense = {n: g for n, g in found.items() if g is not None and g.layout == torch.strided}
         if all(each is None for each in found.values()):  # ZeRO keeps them elsewhere
             dense = {str(i): g for i, g in enumerate(route.gradients(context.engine.parameters()))}

@@ -396,7 +396,7 @@ def resume_fine_tuning(rank: int, folder: Path, mesh: DeviceMesh) -> None:
 
 
 def resume(rank: int, folder: Path, mesh: DeviceMesh, method: Method) -> dict[str, Any]:
-    def make() -> tuple[nn.Module, ConsensusOptimizer]:
+    def make() -> tuple[nn.Module, fsdp.FSDPOptimizer]:
         model = sharded(mesh)
         inner = OPTIMIZERS["adamw"](groups_of(model))
         return model, fsdp.consensus(model, inner, method, mesh, timeout=20)
@@ -457,7 +457,7 @@ def loads_elsewhere(rank: int, folder: Path) -> dict[str, Tensor]:
 def saved_by_fewer(rank: int, folder: Path) -> tuple[int, dict[str, Tensor]]:
     """Four replicas save, then two in the same folder; what four load then."""
 
-    def make(replicas: int) -> tuple[nn.Module, ConsensusOptimizer]:
+    def make(replicas: int) -> tuple[nn.Module, fsdp.FSDPOptimizer]:
         shape = (replicas, 4 // replicas)
         mesh = init_device_mesh("cpu", shape, mesh_dim_names=("replica", "shard"))
         model = sharded(mesh)
