@@ -142,7 +142,7 @@ def test_one_command_drops_the_prefix(
     assert (root / "last" / "notes.txt").exists()
     assert links_in(root / ".last.original") == [2, 2]
     if Version(version("deepspeed")) >= Version("0.20"):
-        share_shards(*tmp_path.glob("gradient_sync/local?/last"))
+        share_shards(*tmp_path.glob("quantized/local?/last"))
     assert not any(run("without_prefix", tmp_path).values())
     assert (tmp_path / "dropped" / "checkpoint-6").is_dir()
 

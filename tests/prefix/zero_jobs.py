@@ -271,7 +271,7 @@ def without_prefix() -> None:
     """With ``--to-plain`` this job ends in Trainer's first step."""
     engines = [resumed("quantized", name) for name in SETUPS]
     engines += [resumed("dppf", name, takes_mean=True) for name in "23"]
-    with_trainer("dropped", "gradient_sync/checkpoint-4", 6)
+    with_trainer("dropped", "quantized/checkpoint-4", 6)
     assert all(are_identical(train(engine, 9)) for engine in engines)
 
 

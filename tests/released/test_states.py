@@ -49,8 +49,8 @@ CHOSEN_ANEW = {("0.7.0", "auto")}
 ONLY_NEAR = [c for c in CONTROLLED if c[0] == "4f4dd6c" or c[:2] in DAMPED | CHOSEN_ANEW]
 EXACT = [case for case in CASES if case not in ONLY_NEAR]
 """The cases whose numbers this tree reproduces, with the rule of their release."""
-UNMEASURED = ("share", "share_ring", "low_rank", "changed")
-"""With ``share=`` and Adam, the shortfall was taken to be the root of the number of workers."""
+UNMEASURED = ("share", "share_ring", "one_bit_delayed", "low_rank", "changed")
+"""With a fixed share and Adam, the shortfall was taken to be the root of the workers' number."""
 UNSCALED = "gradients_two"
 """It was saved without column scales."""
 FACTORS = ("low_rank", "low_rank_three", "round_trip")
@@ -149,8 +149,9 @@ def has_memory_of(run: states.Run, saved: dict[str, Any]) -> bool:
     }
     if before["memory"].get("is damped"):  # the level counted quarters of a bit
         kept["level"] = 1 + kept["level"] / 4
+    had_control = run.name != "one_bit_delayed"
     return (
-        {"level", "step"} <= before["memory"].keys()
+        ({"level", "step"} <= before["memory"].keys()) == had_control
         and kept.items() <= now["memory"].items()
         and same(*(each["history"]["compressed"][0][0] for each in (before, now)))
     )
