@@ -91,7 +91,7 @@ class Method:
     check_identical: bool = field(default=True, repr=False)  # it changes no result
     exact_mean: bool = field(default=True, repr=False)  # it does not change the training
     auto: Auto | None = field(default=None, repr=False)  # it only leads to the next method
-    round_trip: int = 1
+    round_trip: int = field(default=1, repr=False)  # the timing shows it
 
     @property
     def takes_plain_mean(self) -> bool:

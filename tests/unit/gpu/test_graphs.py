@@ -149,6 +149,7 @@ CASES: dict[str, dict[str, tuple[Any, Callable[[Cluster], object], str]]] = {
 def outcomes(_: int, backend: str) -> dict[str, str]:
     cluster, found = Cluster(gpu := SimulatedGPU(), 4, backend), {}
     for name, (change, run, _) in CASES[backend].items():
+        gc.collect()  # or the stopwatch of an earlier case keeps the events that it has captured
         gpu.races.clear()
         try:
             with change:
