@@ -22,8 +22,8 @@ def _upgraded(value: Any) -> Any:
     if "gradient_bits" in arguments:
         arguments.pop("column_scales", None)
         control, timing = (arguments[name].get("type") for name in ("control", "timing"))
-        if (control, timing) == ("Steering", "PostLocal"):
-            arguments["round_trip"] = arguments["timing"]["period"]
+        is_long = (control, timing) == ("Steering", "PostLocal")
+        arguments["round_trip"] = arguments["timing"]["period"] if is_long else 1
     if path == "consensus_opt.methods._auto:Decision":
         arguments = _decision(arguments)
     if path.startswith(("consensus_opt.", "torch.optim.")):
