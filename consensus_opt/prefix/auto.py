@@ -7,17 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.prefix.guarantees.fall_back import Job
 from consensus_opt.prefix.guarantees.supervisor import Supervisor
 from consensus_opt.prefix.last_step import Followed
 from consensus_opt.prefix.notices import say_on_rank_0
-
-if TYPE_CHECKING:
-    from consensus_opt.prefix.job import PrefixedJob
 
 
 class AutoFollower:
@@ -32,7 +30,7 @@ class AutoFollower:
 
     def __init__(
         self,
-        job: PrefixedJob,
+        job: Job,
         optimizer: ConsensusOptimizer,
         followed: Followed,
         make_supervisor: Callable[[], Supervisor],

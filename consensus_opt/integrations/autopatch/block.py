@@ -12,7 +12,7 @@ import importlib
 import json
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from datetime import timedelta
 from functools import partial
@@ -50,6 +50,8 @@ OPTIONS: dict[str, Any] = {
 _STRING_OR_NON_FINITE = re.compile(
     r'"(?:\\.|[^"\\\n])*"|(?<=[:,\[])\s*(NaN|-?Infinity)(?=\s*[,\]}])'
 )
+handler: Callable[[dict[str, Any], Callable[[], Any]], Any] | None = None
+"""Under ``consensus-opt run``, it takes the arguments of ``initialize`` and the plain call."""
 
 
 def read_config(arguments: Mapping[str, Any]) -> dict[str, Any]:

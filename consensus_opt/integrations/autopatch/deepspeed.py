@@ -12,14 +12,11 @@ import inspect
 import sys
 from collections.abc import Callable
 from types import ModuleType
-from typing import Any, TypeAlias
+from typing import Any
 
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.log import warn
 from consensus_opt.patching import after_import, wrap
-
-Handler: TypeAlias = Callable[[dict[str, Any], Callable[[], Any]], Any]
-"""Creates an engine, given a call's arguments by name and a function that passes the call on."""
 
 
 def read_block(arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
@@ -31,10 +28,6 @@ def read_block(arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
     return start(arguments)
 
 
-handler: Handler = read_block
-"""Takes the calls of ``deepspeed.initialize``; ``consensus-opt run`` puts its own here."""
-
-
 def _wrap(deepspeed: Any) -> None:
     original = getattr(deepspeed, "initialize", None)
     if not inspect.isfunction(original):  # another package has that name
@@ -44,6 +37,7 @@ def _wrap(deepspeed: Any) -> None:
     def initialize(*args: Any, **kwargs: Any) -> Any:
         given = inspect.signature(original).bind(*args, **kwargs).arguments
         plain = functools.partial(original, *args, **kwargs)
+        handler = block.handler or read_block
         return plain() if _is_from_lightning(given.get("args")) else handler(given, plain)
 
     for module in list(sys.modules.values()):  # also after "from deepspeed import initialize"

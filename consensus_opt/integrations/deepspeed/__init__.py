@@ -20,7 +20,6 @@ from torch import nn
 
 from consensus_opt.backends.detect import refuse_to_train_alone
 from consensus_opt.integrations.autopatch import block
-from consensus_opt.integrations.autopatch import deepspeed as autopatch
 from consensus_opt.integrations.deepspeed import config as configuration
 from consensus_opt.integrations.deepspeed import library, patches
 from consensus_opt.integrations.deepspeed.checkpoints import keep_checkpoints
@@ -187,5 +186,5 @@ def _plain_engine(arguments: dict[str, Any], config: dict[str, Any]) -> tuple[An
     config = {key: value for key, value in config.items() if key != block.BLOCK}
     deepspeed = library.import_deepspeed()
     # The handler of consensus-opt run would take this call for the script's, and add a block again.
-    with block.only_config(arguments), patched(autopatch, handler=autopatch.read_block):
+    with block.only_config(arguments), patched(block, handler=None):
         return tuple(deepspeed.initialize(**arguments | {"config": config}))

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from consensus_opt.integrations.autopatch import deepspeed as autopatch
+from consensus_opt.integrations.autopatch import block
 from consensus_opt.patching import wrap_after_import
 from consensus_opt.prefix.guarantees.obstacles import READS_MASTERS
 from consensus_opt.prefix.job import PrefixedJob
@@ -14,7 +14,7 @@ from consensus_opt.prefix.job import PrefixedJob
 
 def install(job: PrefixedJob) -> None:
     """Handle the calls of that function, which importing the package has wrapped."""
-    autopatch.handler = partial(_initialize, job)
+    block.handler = partial(_initialize, job)
     wrap_after_import("deepspeed.utils", "safe_get_full_fp32_param", partial(_read_masters, job))
 
 

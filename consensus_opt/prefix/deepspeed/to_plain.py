@@ -22,7 +22,6 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from consensus_opt.checkpoint import copies
 from consensus_opt.checkpoint.folders import saving
 from consensus_opt.integrations.autopatch import block
-from consensus_opt.integrations.autopatch import deepspeed as autopatch
 from consensus_opt.integrations.deepspeed import start
 from consensus_opt.integrations.deepspeed.checkpoints import checksums, layout, saves, universal
 from consensus_opt.integrations.deepspeed.checkpoints.failures import ALL_RANKS, writing
@@ -51,7 +50,7 @@ _NOTHING_LOADED = (
 
 def install() -> None:
     """Handle the calls of ``deepspeed.initialize``, and end the job in its first step."""
-    autopatch.handler = _Rewriter().initialize
+    block.handler = _Rewriter().initialize
 
 
 class _Rewriter:

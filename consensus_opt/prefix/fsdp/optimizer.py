@@ -6,7 +6,7 @@ FSDP's groups of parameters forget the other replicas, and then act as ``fsdp.co
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
@@ -23,13 +23,11 @@ from consensus_opt.integrations.fsdp_gradients import (
 )
 from consensus_opt.prefix.ddp.start import unequal
 from consensus_opt.prefix.hidden_optimizer import HiddenOptimizer
+from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.notices import say_on_rank_0
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.transports.tensors import local
-
-if TYPE_CHECKING:
-    from consensus_opt.prefix.fsdp import ShardedModels
 
 _OTHER_PARALLELISM = (
     "under FSDP2 unless fully_shard has put all parameters on one mesh of all ranks, without "
@@ -37,7 +35,17 @@ _OTHER_PARALLELISM = (
 )
 
 
-def adopt(models: ShardedModels, optimizer: Optimizer) -> HiddenOptimizer | None:
+class Models(Protocol):
+    """What the optimizers need of ``ShardedModels``."""
+
+    job: PrefixedJob
+    obstacles: Any
+
+    def roots(self) -> list[nn.Module]: ...
+    def allows(self, offload_policy: Any) -> bool: ...
+
+
+def adopt(models: Models, optimizer: Optimizer) -> HiddenOptimizer | None:
     """Return a hidden optimizer, or note why these sharded parameters get none; collective."""
     held = set(map(id, Engine(optimizer).parameters()))
     roots = [root for root in models.roots() if held.intersection(map(id, _sharded(root)))]
@@ -79,7 +87,7 @@ def _as_one_module(roots: list[nn.Module]) -> nn.Module:
 # ---------------------------------------------------------------------- what cannot work
 
 
-def _obstacle(models: ShardedModels, model: nn.Module, engine: FullyShardedEngine) -> str:
+def _obstacle(models: Models, model: nn.Module, engine: FullyShardedEngine) -> str:
     """Return why the job has to train as it does without the prefix; empty if it need not."""
     if is_in_backward():
         return "under FSDP with an optimizer that steps in the backward pass"
@@ -98,7 +106,7 @@ def _obstacle(models: ShardedModels, model: nn.Module, engine: FullyShardedEngin
     return ""
 
 
-def _obstacle_in_group(models: ShardedModels, group: Any) -> str:
+def _obstacle_in_group(models: Models, group: Any) -> str:
     info = group.mesh_info
     ranks = dist.get_world_size()
     if info.mesh.size() < ranks or info.shard_mesh_dim is None:
@@ -166,7 +174,7 @@ def copy_first_replica(group: Any) -> None:
 class _OptimizerOfFSDP(HiddenOptimizer):
     """Runs the method between the replicas of a hybrid mesh."""
 
-    def __init__(self, models: ShardedModels, model: nn.Module, engine: FullyShardedEngine) -> None:
+    def __init__(self, models: Models, model: nn.Module, engine: FullyShardedEngine) -> None:
         job = models.job
         job.agree_on_replica_size(have_met=False)
         groups = list(parameter_groups(model))
@@ -191,7 +199,7 @@ class _QuantizingOptimizer(_OptimizerOfFSDP):
     scheduler holds the original function by then.
     """
 
-    def __init__(self, models: ShardedModels, model: nn.Module, engine: FullyShardedEngine) -> None:
+    def __init__(self, models: Models, model: nn.Module, engine: FullyShardedEngine) -> None:
         super().__init__(models, model, engine)
         self._open_step: Step | None = None
         engine.optimizer.register_step_pre_hook(self._before_update)

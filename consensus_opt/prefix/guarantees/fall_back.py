@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -19,14 +19,23 @@ from consensus_opt.prefix.guarantees import obstacles
 from consensus_opt.prefix.guarantees.averages import MovingAverages
 from consensus_opt.prefix.guarantees.channel import Report
 from consensus_opt.prefix.guarantees.common_model import CommonModel
+from consensus_opt.prefix.guarantees.script import ScriptHooks
+from consensus_opt.prefix.options import Options
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports.tensors import without_autocast
 
-if TYPE_CHECKING:
-    from consensus_opt.prefix.job import PrefixedJob
-
 _UNSEEN_PASSES = 3
 """One or two may come before a gradient has shown which uses of the weights train."""
+
+
+class Job(Protocol):
+    """What the guarantees need of a ``PrefixedJob``."""
+
+    options: Options
+    script: ScriptHooks
+    training: Any
+
+    def fall_back(self, reason: str) -> None: ...
 
 
 class FallBack:
@@ -36,9 +45,7 @@ class FallBack:
         reason: The obstacle that all ranks know of, if any.
     """
 
-    def __init__(
-        self, job: PrefixedJob, optimizer: ConsensusOptimizer, common_model: CommonModel
-    ) -> None:
+    def __init__(self, job: Job, optimizer: ConsensusOptimizer, common_model: CommonModel) -> None:
         self.reason = ""
         self.unaveraged = obstacles.UnaveragedParameters()
         self._job = job

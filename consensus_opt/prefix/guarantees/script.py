@@ -10,7 +10,7 @@ import threading
 import warnings
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 import torch
@@ -29,8 +29,17 @@ from consensus_opt.prefix.guarantees.passes import Passes, unwrapped
 from consensus_opt.prefix.guarantees.touches import Watch
 from consensus_opt.prefix.guarantees.writes import Call
 
-if TYPE_CHECKING:
-    from consensus_opt.prefix.guarantees.supervisor import Supervisor
+
+class Listener(Protocol):
+    """What the hooks need of a ``Supervisor``."""
+
+    bad_steps: Any
+    fall_back: Any
+
+    @property
+    def is_active(self) -> bool: ...
+
+    def after_backward(self) -> None: ...
 
 
 class ScriptHooks:
@@ -47,7 +56,7 @@ class ScriptHooks:
     """
 
     def __init__(self) -> None:
-        self.listeners: WeakKeyDictionary[Supervisor, None] = WeakKeyDictionary()
+        self.listeners: WeakKeyDictionary[Any, None] = WeakKeyDictionary()
         self.common_models: WeakKeyDictionary[CommonModel, None] = WeakKeyDictionary()
         self.trained: Any = WeakIdKeyDictionary()
         self.trained_modules: Any = WeakIdKeyDictionary()
@@ -90,7 +99,7 @@ class ScriptHooks:
             for each in self._active():
                 each.fall_back.note_transfer(arguments, ranks)
 
-    def _active(self) -> list[Supervisor]:
+    def _active(self) -> list[Listener]:
         return [each for each in list(self.listeners) if each.is_active]
 
     # ------------------------------------------------------------------ which weights are in place

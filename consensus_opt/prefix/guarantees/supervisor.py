@@ -12,7 +12,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
@@ -31,7 +31,7 @@ from consensus_opt.prefix.guarantees.channel import (
     connect_watched,
 )
 from consensus_opt.prefix.guarantees.common_model import CommonModel
-from consensus_opt.prefix.guarantees.fall_back import FallBack
+from consensus_opt.prefix.guarantees.fall_back import FallBack, Job
 from consensus_opt.prefix.guarantees.norms import NORMS
 from consensus_opt.prefix.guarantees.setup import start_common_model
 from consensus_opt.prefix.guarantees.statistics import Statistics
@@ -43,9 +43,6 @@ from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.pipeline import Pipeline
 from consensus_opt.transports.tensors import without_autocast
-
-if TYPE_CHECKING:
-    from consensus_opt.prefix.job import PrefixedJob
 
 _LEAST_TRAVEL, _MOST_TRAVEL = 2, 16
 """A report is read a period of the method after it was sent, but within these steps."""
@@ -71,7 +68,7 @@ class Supervisor:
     """
 
     def __init__(
-        self, job: PrefixedJob, optimizer: ConsensusOptimizer, connect: Connect, weights: Weights
+        self, job: Job, optimizer: ConsensusOptimizer, connect: Connect, weights: Weights
     ) -> None:
         self.number = next(_NUMBERS)
         self.optimizer = optimizer
