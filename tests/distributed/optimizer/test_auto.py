@@ -167,7 +167,8 @@ def _sorted_halfway(rank: int, layout: str) -> list[tuple[int, str]]:
         inner = torch.optim.AdamW(model.parameters())
         optimizer = ConsensusOptimizer(inner, method, model=model, replica_size=2)
     names = train(model, [optimizer], rank, 20)
-    return changes(names + train(model, [optimizer], rank, 12, classes_of=rank // 2))
+    # The manual says that up to fifteen steps show it.
+    return changes(names + train(model, [optimizer], rank, 15, classes_of=rank // 2))
 
 
 @pytest.mark.parametrize("layout", ["nodes", "FSDP2"])
