@@ -11,7 +11,7 @@ nav:
       - Choose by hand: choosing.md
       - Quantized gradients: methods/quantized.md
       - Controlled streaming: methods/streaming.md
-      - Far links: methods/far_links.md
+      - Low bandwidth and high latency: methods/far_links.md
       - Consensus control and gossip: methods/gossip.md
       - DPPF: methods/dppf.md
       - Local SGD, DiLoCo and SlowMo: methods/local_sgd.md
