@@ -78,10 +78,10 @@ def test_the_pages_give_the_measured_seconds_beside_the_computed_minutes() -> No
     assert f"took {local} seconds and streaming's {streamed}," in text
 
 
-def test_the_recipes_give_the_range_of_streamings_bytes() -> None:
+def test_the_examples_give_the_range_of_streamings_bytes() -> None:
     results = (ROOT / "docs" / "results.md").read_text()
     shares = [int(each) for each in re.findall(r"\| 1/(\d+); \d+% \|", results)]
-    assert f"1/{min(shares)} to 1/{max(shares)} of" in (ROOT / "docs" / "recipes.md").read_text()
+    assert f"1/{min(shares)} to 1/{max(shares)} of" in (ROOT / "examples" / "README.md").read_text()
 
 
 @pytest.mark.parametrize(

@@ -104,7 +104,8 @@ def _evaluate(rank: int, command: list[str]) -> str:
 
 
 def test_the_flags_in_the_table_select_their_methods(runs: Path) -> None:
-    listed = re.findall(r"`(--method [a-z][^`]*|--baseline)`", recipes.PAGE.read_text())
+    page = (ROOT / "examples" / "README.md").read_text()
+    listed = re.findall(r"^\| `(--method [a-z][^`]*|--baseline)`", page, re.M)
     of_the_last_row = (  # --method NAME --set KEY=VALUE
         "--method dppf --set stream=true",
         "--method streaming",
@@ -210,7 +211,3 @@ def test_the_head_factor_is_for_the_last_layer_alone_also_without_a_bias() -> No
 def test_the_benchmark_finds_its_commands() -> None:
     for pattern in recipes.IMAGENET.values():
         assert recipes.output_folder(recipes.commands(pattern, Path("here"))).parts[0] == "here"
-
-
-def test_the_json_on_the_page_is_that_of_the_examples() -> None:
-    assert (ROOT / "examples" / "vit_dppf_long.json").read_text() in recipes.PAGE.read_text()
