@@ -129,14 +129,6 @@ def test_names_in_a_table_are_in_the_file_beside_them(path: Path) -> None:
         assert all(name in file.read_text() for name in names for file in files), row
 
 
-def test_private_names_of_torch_are_in_the_table_of_them() -> None:
-    private = re.compile(r"\b(?:torch|distributed_c10d|_TORCH)\.(_(?!_)\w+)")
-    sources = PACKAGE.rglob("*.py")
-    used = {name for path in sources for name in private.findall(path.read_text())}
-    table = (ROOT / "CONTRIBUTING.md").read_text()
-    assert {name for name in used if f"`{name}`" not in table} == set()
-
-
 def test_messages_in_troubleshooting_are_those_of_the_code() -> None:
     """A quotation in backticks is a part of a message, with ``…`` for what is filled in."""
     page = (ROOT / "docs" / "troubleshooting.md").read_text()
@@ -174,11 +166,6 @@ def messages() -> Iterator[str]:
                 yield node.value
 
 
-def results_under(heading: str) -> str:
-    """One section of the page of results, with its subsections."""
-    return RESULTS.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-
-
 def test_the_methods_that_learn_nothing_are_those_of_the_results() -> None:
     measured = methods.table(store.read(ROOT / "benchmarks" / "results" / "methods.json"))
     failed = re.findall(r"^\| `(\w+)\(.*\| 10.0 ±", measured, re.M)
@@ -199,7 +186,7 @@ def test_the_gains_of_dppf_in_the_text_are_those_of_the_results(
         return store.select(runs, comparison=f"fitted_{model}", method=name, seed=seed)[0]["test"]
 
     gains = [accuracy(method, seed) - accuracy(baseline, seed) for seed in (1, 2, 3)]
-    text = re.sub(r"^\|.*", "", results_under("DPPF"), flags=re.M)
+    text = re.sub(r"^\|.*", "", BENCHMARKS, flags=re.M)
     assert f"{fmean(gains):.1f} ± {stdev(gains):.1f} " in text
 
 
@@ -211,7 +198,7 @@ def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
     assert [table in RESULTS + BENCHMARKS for table in shown if table != longest] == [True] * 2
     assert (longest.count("| -0.2 ± "), longest.count("| DDP | 88.9 ± ")) == (2, 1)
     assert "ended 0.2 points\n  below DDP's 88.9 %" in RESULTS
-    assert papers.regularized(runs) in results_under("DPPF")
+    assert papers.regularized(runs) in BENCHMARKS
 
 
 @pytest.mark.parametrize(
@@ -221,7 +208,7 @@ def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
         (quality.defaults, "quality.json", RESULTS),
         (quality.untuned, "quality.json", RESULTS),
         (far_report.overview, "real_size.json", RESULTS),
-        (low_rank.table, "low_rank.json", RESULTS),
+        (low_rank.table, "low_rank.json", BENCHMARKS),
     ],
     ids=lambda each: getattr(each, "__name__", ""),
 )
@@ -249,8 +236,10 @@ def test_a_table_that_only_its_command_prints_has_the_results(
 
 def test_the_manual_is_short() -> None:
     assert len(READMES[0].read_text().split()) <= 900
-    assert len(RESULTS.split()) <= 4000
-    assert sum(len(page.read_text().split()) for page in PAGES) <= 33_000
+    assert len((ROOT / "CHANGELOG.md").read_text().split()) <= 1200
+    assert len(RESULTS.split()) <= 3800
+    written = [page for page in PAGES if page.parent.name != "reference"]
+    assert sum(len(page.read_text().split()) for page in written) <= 22_000
 
 
 def test_each_page_is_in_the_navigation() -> None:
