@@ -44,6 +44,7 @@ class Report(NamedTuple):
         lacks_matrices: Whether low-rank messages would be sent as signs.
         minus_room: The fp32 copies of its parameters for which it has memory, negated.
         has_skipped: Whether this step has overflowed, after which loss scales may yet change.
+        is_frugal: Whether it still sends 2 bits; a smaller shard does so for longer.
         elapsed: The seconds since the training began.
         sent: The bytes that its worker has sent in them.
         is_untimed: Whether it has timed no step. Otherwise the last three are its ``Timing``.
@@ -58,6 +59,7 @@ class Report(NamedTuple):
     lacks_matrices: float
     minus_room: float
     has_skipped: float
+    is_frugal: float
     elapsed: float
     sent: float
     is_untimed: float

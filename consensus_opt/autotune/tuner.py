@@ -32,6 +32,7 @@ from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring import data_skew
 from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.tensors import local
 
 _LONG_MESSAGE = 0.5
 """Set: the start sends 2 bits if 4 take longer than these seconds. No step is timed by then."""
@@ -72,7 +73,8 @@ def prepare_start(keeper: Keeper) -> None:
     _, risk = optimizers.examine(context.engine.base_optimizer, workers)
     with context.guard.hold():
         link, _ = survey.probe(context, device)
-        values, has_risk = survey.largest(context, [sum(p.numel() for p in trained), bool(risk)])
+        own = sum(local(each).numel() for each in trained)
+        values, has_risk = survey.largest(context, [own, bool(risk)])
     size = Job(int(values) * context.shards.size, workers).sends(ladder.QUANTIZED_BYTES)
     keeper.monitor.log.bandwidth = link.bandwidth
     is_frugal = size > _LONG_MESSAGE * link.bandwidth and not has_risk
@@ -243,6 +245,7 @@ class Tuner:
             lacks_matrices=not all(each.has_matrices for each in active),
             minus_room=-members.copies - max(0.0, spare),
             has_skipped=has_skipped,
+            is_frugal=keeper.is_frugal,
             sent=keeper.monitor.log.bytes_sent * keeper.context.job.ranks_per_worker,
             elapsed=time.perf_counter() - keeper.monitor.began,
             is_untimed=timing is None,
@@ -260,7 +263,7 @@ class Tuner:
         carried = None if link is None else FP32_BYTES * job.params / link  # bytes in a step
         members.rungs = ladder.rungs(job, max_gap, findings.trust, carried)
         present = _rung_of(keeper, members.rungs)
-        if keeper.is_frugal:
+        if findings.report.is_frugal:
             present = ladder.frugal(job)
         climb = members.climb
         seen = findings.report.seen
@@ -274,7 +277,7 @@ class Tuner:
             chosen = climb.advance(members.rungs, present, seen)
         if chosen is None:
             return
-        members.window = Window()
+        members.window = Window(chosen.method.round_trip)
         members.window_start = members.steps
         members.sketches.clear()
         members.choice = self._announce(keeper, findings, present, chosen)

@@ -40,9 +40,13 @@ class Timing(NamedTuple):
 
 
 class Window:
-    """The latest steps. Exposed ones show the computation, and the others the pace."""
+    """The latest steps. Exposed ones show the computation, and the others the pace.
 
-    def __init__(self) -> None:
+    If a round takes a ``period`` of several steps, only the last of them waits. That is no outlier.
+    """
+
+    def __init__(self, period: int = 1) -> None:
+        self._period = period
         self._exposed: deque[Lap] = deque(maxlen=EXPOSED_STEPS)
         self._others: deque[Lap] = deque(maxlen=max(_ALARMS))
 
@@ -55,10 +59,18 @@ class Window:
         laps = self._others or self._exposed
         if not laps:
             return None
-        seconds = _mean(lap.seconds for lap in laps)
-        computed = min([_mean(lap.computed for lap in laps), *(e.computed for e in self._exposed)])
+        seconds = self._mean([lap.seconds for lap in laps])
+        computed = self._mean([lap.computed for lap in laps])
+        computed = min([computed, *(lap.computed for lap in self._exposed)])
         messages = min((lap.waited for lap in self._exposed), default=seconds - computed)
-        return Timing(seconds, computed, max(messages, _mean(lap.waited for lap in laps)))
+        return Timing(seconds, computed, max(messages, self._mean([lap.waited for lap in laps])))
+
+    def _mean(self, seconds: list[float]) -> float:
+        """Return the mean step of the latest whole periods, without the longest of them."""
+        size = min(self._period, len(seconds))
+        starts = range(len(seconds) % size, len(seconds), size)
+        ordered = sorted(fmean(seconds[start : start + size]) for start in starts)
+        return fmean(ordered[: max(1, math.floor((1 - _OUTLIERS) * len(ordered)))])
 
     def is_slower_than(self, seconds: float, cost_of_looking: float = 0.0) -> bool:
         """Tell whether the latest steps have clearly taken longer than that.
@@ -76,8 +88,3 @@ class Window:
         )
         lost = sum(max(0.0, each - seconds) for each in times)
         return is_slow and lost >= cost_of_looking
-
-
-def _mean(seconds: Iterable[float]) -> float:
-    ordered = sorted(seconds)
-    return fmean(ordered[: max(1, math.floor((1 - _OUTLIERS) * len(ordered)))])

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import count, pairwise, product
 from pathlib import Path
 from typing import Any
@@ -102,6 +104,20 @@ def test_all_ranks_follow_a_link_that_one_finds_throttled_under_either_family() 
     assert first == second == [(2, "controlled_streaming")]
 
 
+@contextmanager
+def _slow_link() -> Iterator[None]:
+    def given(stopwatch: Stopwatch) -> list[Lap]:
+        return [each._replace(seconds=2.0, waited=1.0) for each in take(stopwatch)]
+
+    take = Stopwatch.take
+    with (
+        patch.object(survey, "probe", lambda *_: (Link(4 * PARAMS / 15), 0.1)),
+        patch.object(Stopwatch, "take", given),
+        patch.object(climb, "_is_far", lambda *_: False),  # it reads the host's clock
+    ):
+        yield
+
+
 def _behind_a_slow_link(rank: int) -> tuple[list[float], list[float], torch.Tensor]:
     """Return the bits of each step in a job that has to stay identical, and in one that joins."""
 
@@ -112,15 +128,7 @@ def _behind_a_slow_link(rank: int) -> tuple[list[float], list[float], torch.Tens
         optimizer = ConsensusOptimizer(inner, auto(), model=model, telemetry=records.append)
         return model, optimizer, records
 
-    def given(stopwatch: Stopwatch) -> list[Lap]:
-        return [each._replace(seconds=2.0, waited=1.0) for each in take(stopwatch)]
-
-    take = Stopwatch.take
-    with (
-        patch.object(survey, "probe", lambda *_: (Link(4 * PARAMS / 15), 0.1)),
-        patch.object(Stopwatch, "take", given),
-        patch.object(climb, "_is_far", lambda *_: False),  # it reads the host's clock
-    ):
+    with _slow_link():
         model, optimizer, sorted_data = start()
         train(model, [optimizer], rank, 12, classes_of=rank)
         joining, optimizer, joined = start()
@@ -134,6 +142,21 @@ def test_behind_a_slow_link_only_the_start_sends_2_bits() -> None:
     assert bits == [2.25] * 9 + [4.25] * 3
     assert in_join == bits[:11]
     assert torch.equal(weights, others)
+
+
+def _sharded_behind_a_slow_link(rank: int) -> list[float]:
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replica", "shard"))
+    model = fully_shard(network(), mesh=mesh["shard"])
+    records: list[Any] = []
+    with _slow_link():
+        inner = torch.optim.AdamW(model.parameters())
+        optimizer = fsdp.consensus(model, inner, auto(), mesh, telemetry=records.append)
+        train(model, [optimizer], rank, 12, classes_of=rank // 2)
+    return [each.bits for each in records]
+
+
+def test_the_2_bits_of_the_start_last_no_longer_for_a_sharded_model() -> None:
+    assert run_ranks(4, _sharded_behind_a_slow_link) == [[2.25] * 9 + [4.25] * 3] * 4
 
 
 def _measures(rank: int) -> str:

@@ -242,3 +242,11 @@ def test_slow_steps_call_for_a_look_only_once_they_have_lost_what_it_costs() -> 
     window.add(Lap(step, 1, 2.0) for step in range(8, 12))
     assert window.is_slower_than(1.0, cost_of_looking=4.0)
     assert not window.is_slower_than(1.0, cost_of_looking=5.0)
+
+
+@pytest.mark.parametrize("period", [2, 4, 8])
+def test_the_wait_of_a_round_of_several_steps_is_no_outlier(period: int) -> None:
+    window = Window(period)
+    waits = (0.0 if step % period else 2.0 * period for step in range(1, 13))
+    window.add(Lap(step, 1, 1.0 + wait, wait) for step, wait in enumerate(waits))
+    assert window.timing() == Timing(seconds=3.0, computed=1.0, messages=2.0)
