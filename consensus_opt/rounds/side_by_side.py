@@ -10,6 +10,11 @@ from typing_extensions import Self
 _LATEST = threading.local()
 
 
+def begin_anew() -> None:
+    """Let no later optimizer join the earlier ones, of which a new worker would know nothing."""
+    vars(_LATEST).clear()
+
+
 class SideBySide:
     """Optimizers with the same settings that have begun in the same step.
 

@@ -27,6 +27,7 @@ from consensus_opt.optimizer.change import keeper_for
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers
 from consensus_opt.optimizer.split_models import refuse_split_model
 from consensus_opt.patching import find_caller
+from consensus_opt.rounds import side_by_side
 from consensus_opt.rounds.guard import Guard
 from consensus_opt.transports import SoloTransport, Transport
 from consensus_opt.transports.pipeline import finish_rounds
@@ -143,6 +144,7 @@ class DistributedOptimizer(ConsensusOptimizer):
 
     def _disconnect(self) -> None:
         """Keep only the method and the clock, until the workers connect after a reset."""
+        side_by_side.begin_anew()
         old = self._keeper
         alone = SoloTransport()
         old.configure(transport=alone, guard=Guard(alone, alone))
