@@ -128,15 +128,16 @@ class _Lifelines:
                     _RUNNING.clear()
         for line in list(self.lines):
             try:
-                line.recv(1)
+                with suppress(ConnectionResetError):
+                    line.recv(1)
             except BlockingIOError:
                 continue
-            except ConnectionResetError:  # the rank has ended, or a new machine has its address
+            except OSError:
+                self._give_up(self.lines.pop(line))
+            else:  # the rank has ended, or a new machine has its address
                 self.ended.append(self.lines.pop(line))
                 for each in self._sockets_to(self.ended[-1]):
                     _send_probes(each)  # a new machine resets these too; no last message is lost
-            except OSError:
-                self._give_up(self.lines.pop(line))
             line.close()
 
     def _connect(self, of_ranks: list[Machine]) -> None:

@@ -6,19 +6,21 @@ it down. So each rank listens on the job's interface, and answers those who know
 
 from __future__ import annotations
 
+import errno
 import json
 import secrets
 import socket
 import struct
+import time
 from collections.abc import Callable
 from concurrent.futures import wait
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from consensus_opt.backends import threads
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.stores import CONNECT_SECONDS, LOOPBACK, listen, own_host
+from consensus_opt.log import warn
 from consensus_opt.transports.raise_on_all_ranks import gather_json
 
 SILENT_SECONDS = 60.0
@@ -58,9 +60,16 @@ class Peers:
         self._listener.shutdown(socket.SHUT_RDWR)  # unlike close(), it ends the thread's accept()
 
     def _accept(self, answer: Callable[..., bytes]) -> None:
-        with self._listener, suppress(OSError):
+        with self._listener:
             while True:
-                connection, _ = self._listener.accept()
+                try:
+                    connection, _ = self._listener.accept()
+                except OSError as error:
+                    if error.errno == errno.EINVAL:  # after close()
+                        return
+                    warn(f"another rank has to wait for this one's weights: {error}")
+                    time.sleep(1.0)  # until a descriptor is free
+                    continue
                 threads.start(partial(self._serve, connection, answer), "consensus-opt peer")
 
     def _serve(self, connection: socket.socket, answer: Callable[..., bytes]) -> None:
