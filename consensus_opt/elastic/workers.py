@@ -22,6 +22,7 @@ from consensus_opt.patching import patched
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.extensions import control_variates
 from consensus_opt.rounds.fixed_workers import FixedWorkers, Result, Undo
+from consensus_opt.rounds.monitoring import risks
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.rounds.state import Period
 from consensus_opt.rounds.streaming.writes import Writes
@@ -146,7 +147,7 @@ class ElasticWorkers(FixedWorkers):
         rounds = self._rounds
         receiver = transfer.Receiver(job.local, self._most_bytes)
         is_complete = self._transfer(optimizer, stateful, receiver)
-        if is_new and (refusal := receiver.refusal(is_complete)):
+        if is_new and (refusal := receiver.refusal(is_complete) or self._refusal_if_full()):
             job.give_up(refusal)
         counts = job.roster is not None and job.commit(is_complete)
         job.note(has_newcomers=False)
@@ -162,6 +163,17 @@ class ElasticWorkers(FixedWorkers):
             rounds.begin_period(rounds.state.clock)
         self._follow()
         return counts
+
+    def _refusal_if_full(self) -> ValueError | None:
+        """Return why this newcomer has to stay out; as a member it would stop the whole job."""
+        method = self._rounds.context.method
+        if self._job.transport.rank < risks.most_workers(method):
+            return None
+        reason, remedy = risks.WORDING[risks.Risk.WORKERS]
+        return ValueError(
+            f"with this node {reason}, so {method.name} would lose accuracy. The job goes on "
+            f"without it. For a larger job, {remedy}"
+        )
 
     def _transfer(
         self, optimizer: handover.Optimizer, stateful: Sequence[Any], receiver: transfer.Receiver

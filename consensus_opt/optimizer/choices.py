@@ -22,7 +22,7 @@ from consensus_opt.optimizer.views import Workers
 from consensus_opt.optimizer.wrapper import Wrapper
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.keeper import Keeper
-from consensus_opt.rounds.monitoring.risks import WORDING, Risk, may_fall_back
+from consensus_opt.rounds.monitoring.risks import WORDING, Risk, ends
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
 
@@ -122,7 +122,7 @@ class Choices:
         if self.falls_back and context.has_rounds:
             self._member = self._member or Member(context)
             risk = self._member.note_step(self._workers.keeper.monitor.risk)
-            if risk is Risk.FROZEN or (risk and may_fall_back(context.method)):
+            if ends(risk, context.method):
                 self._optimizer._defer(partial(self._fall_back, risk, self._member))
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]

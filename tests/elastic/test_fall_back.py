@@ -7,7 +7,9 @@ import torch
 
 import consensus_opt as co
 from benchmarks.elastic.nodes import Node, Site
-from tests.elastic.training import SILENCE
+from consensus_opt.rounds.monitoring import risks
+from tests.elastic.test_come_and_go import wait_for
+from tests.elastic.training import SILENCE, until_told
 from tests.prefix.auto_applications import loss_of, network, stepping
 
 
@@ -33,3 +35,22 @@ def test_all_nodes_raise_in_one_step() -> None:
         site.finish()
         first, second = site.events("end")
         assert first["step"] == second["step"]
+
+
+def train_where_three_are_many(node: Node) -> None:
+    risks.MANY_WORKERS = 3
+    try:
+        until_told(node, co.controlled_streaming())
+    except ValueError as error:
+        node.say("error", text=str(error))
+
+
+def test_a_node_too_many_is_refused_and_the_job_goes_on() -> None:
+    with Site() as site:
+        site.start_store(2, SILENCE)
+        wait_for(site, 2, *(site.start(train_where_three_are_many) for _ in range(2)))
+        newcomer = site.processes[site.start(train_where_three_are_many)]
+        site.wait(lambda: not newcomer.is_alive())
+        wait_for(site, 2, 0, 1)
+        (event,) = site.events("error")
+        assert "The job goes on without it" in event["text"]

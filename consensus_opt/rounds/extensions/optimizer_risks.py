@@ -7,7 +7,7 @@ from functools import partial
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions.extension import Extension, Step, sample_gradients
 from consensus_opt.rounds.extensions.trust_ratio import TrustRatio
-from consensus_opt.rounds.monitoring.risks import MANY_WORKERS, Risk
+from consensus_opt.rounds.monitoring.risks import Risk, most_workers
 from consensus_opt.rounds.state import State
 
 
@@ -42,7 +42,6 @@ def _in_settings(context: Context) -> set[Risk]:
     found = set()
     if method.translate and any(group.get("lr") is None for group in groups):
         found.add(Risk.NO_RATE)
-    is_tighter = method.steering is not None and method.steering.tolerance < 1
-    if context.transport.size >= MANY_WORKERS and not is_tighter:
+    if context.transport.size > most_workers(method):
         found.add(Risk.WORKERS)
     return found

@@ -46,7 +46,7 @@ class Diagnostics:
         frozen: Sketches the frozen weights for the headers.
         are_averaged: Whether the last comparison found that the workers' gradients are the same;
             None before the first one.
-        notes: What :meth:`note` has got for the next header: warnings and a checksum.
+        notes: What :meth:`note` has got for the next header: consequences and a checksum.
         request: What the next header has in its field of that name.
         examined: The names of the parameters that no round averages, and that have changed.
         rescaled: The optimizer's settings whose change the log has named.
@@ -61,7 +61,7 @@ class Diagnostics:
         self.risks = {Risk.NONE}
         self.frozen = FrozenWeights()
         self.are_averaged: bool | None = None
-        self.notes: tuple[dict[str, str], int] = {}, 0
+        self.notes: tuple[dict[str, str | Risk], int] = {}, 0
         self.request = 0
         self.examined: set[str] = set()
         self.rescaled: set[str] = set()
@@ -90,8 +90,11 @@ class Diagnostics:
             return
         self._compare_samples(rank, own, peers)
         if any(other.notes != own.notes for other in peers.values()):
-            for what, text in self.notes[0].items():
-                self.warn_once(what, text)
+            for what, consequence in self.notes[0].items():
+                if isinstance(consequence, Risk):
+                    self.risks.add(consequence)
+                else:
+                    self.warn_once(what, consequence)
         self.notes = {}, 0
         rates = {rank: own.lr} | {m: other.lr for m, other in peers.items()}
         if len(set(rates.values())) > 1:
@@ -112,10 +115,10 @@ class Diagnostics:
         self._equal_sample = own.sample if self.are_averaged else None
         self.watch(None)
 
-    def note(self, what: str, text: str, values: object) -> None:
-        """Warn in the next round, unless all workers have noted the same values."""
-        texts, noted = self.notes
-        self.notes = texts | {what: text}, fingerprint(f"{noted} {values}")
+    def note(self, what: str, consequence: str | Risk, values: object) -> None:
+        """Warn or report a risk in the next round, unless all workers have noted these values."""
+        consequences, noted = self.notes
+        self.notes = consequences | {what: consequence}, fingerprint(f"{noted} {values}")
 
     def check_schedules(
         self, force: Force, lr: float, peak: float, spell: Callable[[str, object], str]

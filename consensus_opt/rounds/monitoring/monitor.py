@@ -18,7 +18,7 @@ from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.monitoring import data_skew, gradient_sample, idle_settings, unaveraged
 from consensus_opt.rounds.monitoring.own_saves import OwnSaves
-from consensus_opt.rounds.monitoring.risks import Risk, may_fall_back
+from consensus_opt.rounds.monitoring.risks import Risk, ends, may_fall_back
 from consensus_opt.rounds.monitoring.run_log import RunLog
 from consensus_opt.rounds.monitoring.stragglers import with_step_times
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord, Sink, tell
@@ -145,7 +145,7 @@ class Monitor:
         record = _record(flight, state, self.waited + flight.waited, limit)
         self.reading = flight.plan.measured.reading if flight.plan.measured else None
         self.granted = flight.request
-        if flight.risk == Risk.FROZEN or may_fall_back(context.method):
+        if ends(Risk(flight.risk), context.method):
             self.risk = max(self.risk, Risk(flight.risk))
         if flight.plan.measured is not None:
             self._look_for_risks(context, state, flight.plan.measured)

@@ -6,6 +6,7 @@ names it in its next header, so all ranks learn of it in the same round.
 
 from __future__ import annotations
 
+import math
 from enum import IntEnum
 
 from consensus_opt.methods import Method
@@ -23,8 +24,9 @@ class Risk(IntEnum):
     DISTANCE = 3
     TRUST_RATIO = 4
     DATA = 5
-    FROZEN = 6
-    ADALORA = 7
+    BUFFERS = 6
+    FROZEN = 7
+    ADALORA = 8
 
 
 WORDING = {
@@ -48,6 +50,11 @@ WORDING = {
         "the workers' data differ",
         "shuffle the samples among all nodes, as DistributedSampler(shuffle=True) does",
     ),
+    Risk.BUFFERS: (
+        "each worker learns buffers of its own, as with a codebook or a pruning mask",
+        "let the layer all-reduce its updates (often an option such as sync_codebook=True), and "
+        "call optimizer.synchronize() on all ranks before you prune",
+    ),
     Risk.FROZEN: (
         "the workers have changed frozen weights in different ways, as ReLoRA does",
         "call optimizer.synchronize() on all ranks before each such change",
@@ -61,8 +68,20 @@ WORDING = {
 
 
 def may_fall_back(method: Method) -> bool:
-    """Tell whether the risks before ``FROZEN`` end a method.
+    """Tell whether all risks end a method.
 
     ``auto()`` weighs them itself, and the methods of papers, such as DPPF, run as they are named.
     """
     return method.adds_differences and not method.pushes and method.auto is None
+
+
+def ends(risk: Risk, method: Method) -> bool:
+    """Tell whether this risk ends a method with local steps."""
+    is_unknown_to_auto = risk is Risk.BUFFERS and method.auto is not None
+    return risk >= Risk.FROZEN or is_unknown_to_auto or (bool(risk) and may_fall_back(method))
+
+
+def most_workers(method: Method) -> float:
+    """Return the number of workers up to which a method keeps DDP's loss, as far as we know."""
+    is_tighter = method.steering is not None and method.steering.tolerance < 1
+    return MANY_WORKERS - 1 if may_fall_back(method) and not is_tighter else math.inf

@@ -12,6 +12,7 @@ from consensus_opt.advice import advice
 from consensus_opt.compression.checksums import checksum
 from consensus_opt.patching import instances
 from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.monitoring.risks import Risk, ends
 from consensus_opt.rounds.parameters import Named, is_statistic
 from consensus_opt.transports.tensors import has_mean, local
 
@@ -60,7 +61,9 @@ def check(context: Context, before: Named) -> Named:
     if learning := [name for name in changed if name in buffers]:
         # Masks that prune the same share have the same norm.
         values = [f"{now[n].item():.5g} {checksum(local(buffers[n]) == 0)}" for n in learning]
-        context.diagnostics.note("learning buffers", learning_buffers(learning), values)
+        falls_back = ends(Risk.BUFFERS, context.method)
+        consequence = Risk.BUFFERS if falls_back else learning_buffers(learning)
+        context.diagnostics.note("learning buffers", consequence, values)
     examined = context.diagnostics.examined
     parameters = set(changed) - buffers.keys() if context.transport.size > 1 else set()
     if again := sorted(parameters & examined):

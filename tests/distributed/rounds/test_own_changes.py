@@ -29,7 +29,7 @@ from tests.support.problems import loss_of, mlp
 from tests.support.problems import train as train_steps
 from tests.support.shared_jobs import needs, selected
 
-STEPS, CHANGE = 35, 20
+STEPS, CHANGE = 37, 20
 METHODS = {"streaming": controlled_streaming(), "diloco": diloco(4), "auto": auto(link=40)}
 REASONS = {"AdaLoRA": "because AdaLoRA would", "ReLoRA": "as ReLoRA does"}
 PARTING = [*product(REASONS, ("streaming", "diloco")), ("AdaLoRA", "auto")]
@@ -116,7 +116,8 @@ def all_runs(rank: int, cases: list[Any]) -> dict[Any, Run]:
 
 @pytest.fixture(scope="module")
 def ranks(request: pytest.FixtureRequest) -> list[Any]:
-    cases: list[Any] = [*PARTING, *((kind, "streaming") for kind in ("pruning", *HEALTHY))]
+    cases: list[Any] = [*PARTING, *((kind, "streaming") for kind in HEALTHY)]
+    cases += [("pruning", method) for method in ("streaming", "auto")]
     cases += [(kind, "streaming", True) for kind in ("ReLoRA", "pruning")]
     return run_ranks(2, all_runs, selected(request, cases), timeout=300)
 
@@ -131,11 +132,14 @@ def test_adapters_that_would_part_end_in_one_model(ranks: Any, kind: str, method
     assert own.warnings == theirs.warnings == []
 
 
-@needs(("pruning", "streaming"))
-def test_workers_whose_pruning_masks_differ_are_told_once(ranks: Any) -> None:
-    (text,), (other,) = (runs["pruning", "streaming"].warnings for runs in ranks)
-    assert text == other
-    assert text.startswith("1 buffers of the model change in training: 0.0.weight_mask.")
+@pytest.mark.parametrize("method", ["streaming", "auto"])
+@needs(lambda method: ("pruning", method))
+def test_workers_whose_pruning_masks_differ_end_in_one_model(ranks: Any, method: str) -> None:
+    own, theirs = (runs["pruning", method] for runs in ranks)
+    assert not own.has_rounds
+    assert (own.frozen, own.trained) == (theirs.frozen, theirs.trained)
+    assert own.log.count("each worker learns buffers of its own") == 1
+    assert own.warnings == theirs.warnings == []
 
 
 @pytest.mark.parametrize("kind", ["ReLoRA", "pruning"])
