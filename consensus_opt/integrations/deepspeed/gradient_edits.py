@@ -4,7 +4,9 @@ Under plain ZeRO each value has one owner, so such a script still trains one mod
 owner in each worker. DeepSpeed's setters write through ``.data``, which no version counter shows,
 and a single rank may call them. So the workers compare a checksum before every update.
 
-Slices that differ are averaged again in a blocking exchange, with their own residuals.
+Of a slice that differs, each worker then owns a part, as if ZeRO sharded it over all ranks. A mean
+would shrink the noise that a script has added. The parts travel in a blocking exchange, with their
+own residuals.
 """
 
 from __future__ import annotations
@@ -39,7 +41,8 @@ class GradientEdits:
     def find(self, slices: Mapping[str, Slice]) -> set[str]:
         """Return the names of the slices that differ between the workers; collective.
 
-        The padding is then cleared: it is never exchanged, but counts in the norm for clipping.
+        It prepares them so that their mean has each value of its owner. The padding is cleared: it
+        is never exchanged, but counts in the norm for clipping.
         """
         shard = {
             (group, position): gradient.reshape(-1)
@@ -54,6 +57,13 @@ class GradientEdits:
             gradient[sizes.get(place, 0) :].zero_()
         names = {shard[own.group, own.position]: name for name, own in sorted(slices.items())}
         unequal = differing(list(names), self._levels[-1:])
+        across = self._levels[-1]
+        for gradient in unequal:
+            for owner, part in enumerate(gradient.tensor_split(across.size)):
+                if owner == across.rank:
+                    part.mul_(across.size)
+                else:
+                    part.zero_()
         return {names[gradient] for gradient in unequal}
 
     def _are_workers_identical(self, shard: Mapping[Any, Tensor]) -> bool:
@@ -70,9 +80,9 @@ class GradientEdits:
         if self._should_warn:
             self._should_warn = False
             LOG.warning(
-                "The script writes rank-dependent values to ZeRO's gradients, so step() averages "
-                "them again, which also shrinks independent noise. To avoid that exchange, write "
-                "the same values in all workers, for example with a shared seed."
+                "The script writes rank-dependent values to ZeRO's gradients, so step() exchanges "
+                "them again. To save that time, write the same values in all workers, for example "
+                "with a shared seed."
             )
 
 

@@ -332,8 +332,8 @@ def _masters(engine: Any) -> Tensor:
 
 @CHECKS.add
 @SMALL_BUCKETS
-def quantized_averages_what_ranks_write_to_gradients(folder: Path) -> None:
-    """Only the second step edits. Its update is the clipped mean of what the workers wrote."""
+def each_value_that_ranks_write_to_gradients_has_one_owner(folder: Path) -> None:
+    """Only the second step edits. Its update has what one worker or the other wrote, clipped."""
     cases = [
         (1, "bf16", _add_in_place, {}),
         (2, "fp32", _set_full, {}),
@@ -347,13 +347,16 @@ def quantized_averages_what_ranks_write_to_gradients(folder: Path) -> None:
         backward(engine, 1)
         torch.manual_seed(dist.get_rank())
         edit(engine)
-        mean = full_gradient(engine) / 4
-        dist.all_reduce(mean)
-        with logged("averages them again") as lines:
+        own = full_gradient(engine)
+        first, _, second, _ = written = [torch.empty_like(own) for _ in range(4)]
+        dist.all_gather(written, own)
+        with logged("exchanges them again") as lines:
             engine.step()
         assert len(lines) == (dist.get_rank() == 0)
-        update = LR * mean / mean.norm().clamp(min=1)
-        assert (start - _masters(engine) - update).norm() < 0.02 * update.norm()
+        applied = (start - _masters(engine)) / LR * max(1.0, float(engine.get_global_grad_norm()))
+        is_first = (applied - first).abs() < (applied - second).abs()
+        assert (applied - first.where(is_first, second)).norm() < 0.02 * first.norm()
+        assert 0.3 < is_first[first != second].float().mean() < 0.7
 
         early, _ = backward(engine, 2)
         sent = exchange_of(engine).count
