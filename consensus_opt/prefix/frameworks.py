@@ -6,12 +6,17 @@ They know the length of training, and bring all ranks to each evaluation and to 
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from consensus_opt.patching import wrap_after_import
 from consensus_opt.prefix.job import PrefixedJob
+from consensus_opt.prefix.notices import say
+
+_WRITTEN_LAST = "trainer_state.json"
 
 
 def install(job: PrefixedJob) -> None:
@@ -23,6 +28,7 @@ def install(job: PrefixedJob) -> None:
     patch("transformers.trainer_callback", "CallbackHandler.on_train_begin", _from_trainer)
     patch("transformers.trainer_callback", "CallbackHandler.on_train_end", _end_loop)
     patch("transformers.trainer", "Trainer.evaluation_loop", _evaluate)
+    wrap_after_import("transformers.trainer_utils", "get_last_checkpoint", _last_complete)
     for package in "lightning.pytorch", "pytorch_lightning":
         patch(f"{package}.strategies.strategy", "Strategy.on_train_start", _from_lightning)
         patch(f"{package}.strategies.strategy", "Strategy.on_validation_start", _validate)
@@ -34,6 +40,20 @@ def _from_trainer(
 ) -> Any:
     job.begin_loop(state.global_step, state.max_steps)
     return original(handler, args, state, *more, **named)
+
+
+def _last_complete(original: Any, folder: Any) -> str | None:
+    """Pass over a save that a lost machine has cut short, or every restart would fail on it."""
+    found: str | None = original(folder)
+    if found is None or Path(found, _WRITTEN_LAST).exists():
+        return found
+    say(f"{found} has no {_WRITTEN_LAST}, so it is incomplete, and training does not resume there.")
+    steps = (
+        each.parent.name.removeprefix("checkpoint-")
+        for each in Path(folder).glob(f"checkpoint-*/{_WRITTEN_LAST}")
+    )
+    latest = max(filter(str.isdecimal, steps), key=int, default=None)
+    return latest and os.path.join(folder, f"checkpoint-{latest}")
 
 
 def _from_lightning(job: PrefixedJob, original: Any, strategy: Any) -> None:

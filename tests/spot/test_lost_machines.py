@@ -71,6 +71,8 @@ def under_torchrun(folder: Path, losses: list[tuple[str, str]], steps: int) -> M
                 machines.wait_until((folder / other / checkpoint / last_file).exists)
             lose(machines, host, how, folder / host / checkpoint / last_file)
             machines.wait_until((folder / other / checkpoint / "trainer_state.json").exists)
+            # With a shared disk or a best model, a loss during a save leaves such a folder.
+            (folder / other / "run" / "checkpoint-9999").mkdir(exist_ok=True)
             since = len(machines.log)
             copy = command_on_page("$OTHER").replace("$OTHER", other)
             jobs[host] = machines.start(host, copy + command)
