@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import distributed_c10d
+from torch.utils._pytree import tree_leaves
 
 from consensus_opt.backends import process_groups, traffic
 from consensus_opt.backends.gradients.coordinator import is_unguarded
@@ -21,7 +22,12 @@ from consensus_opt.patching import after_import, wrap
 from consensus_opt.rounds.step_timer import waiting_in_script
 
 _GATHER = "all_gather_single" if hasattr(dist, "all_gather_single") else "all_gather_into_tensor"
-_OF_TORCH = "all_reduce", "all_gather", _GATHER, "broadcast", "reduce", "gather", "barrier"
+_SCATTER = "reduce_scatter_" + ("single" if hasattr(dist, "reduce_scatter_single") else "tensor")
+_OF_TORCH = (
+    *("all_reduce", "all_gather", _GATHER, "broadcast", "reduce", "gather", "barrier"),
+    *("reduce_scatter", _SCATTER, "all_to_all", "all_to_all_single"),
+)
+_SCATTERED = "input", "input_list", "input_tensor_list"
 _OF_HOROVOD = "allreduce", "allreduce_", "allgather", "allgather_object", "broadcast", "barrier"
 
 
@@ -56,8 +62,9 @@ def _call(name: str, names: Signature, original: Any, /, *args: Any, **kwargs: A
 def _bytes_of(name: str, given: Mapping[str, Any], ranks: Mapping[int, int]) -> int:
     """Return what this rank sends in a call; ``ranks`` has the group's number for each rank."""
     tensor, size = given.get("tensor", given.get("input_tensor")), len(ranks)
-    if not isinstance(tensor, Tensor):
-        return 0
+    if not isinstance(tensor, Tensor):  # a rank keeps one part of what it scatters
+        parts = tree_leaves([value for key, value in given.items() if key in _SCATTERED])
+        return sum(each.nbytes for each in parts) * (size - 1) // size
     if tensor.is_sparse:  # an all-reduce gathers them
         return (size - 1) * (tensor._indices().nbytes + tensor._values().nbytes)
     if name == "broadcast":
@@ -78,6 +85,8 @@ def _patch_horovod(horovod: Any) -> None:
     if not hasattr(horovod, "mpi_ops"):  # Horovod's compiled library is missing
         return
     wrap(horovod.mpi_ops, "_broadcast_async", _broadcast_in_horovod)
+    wrap(horovod.mpi_ops, "_allreduce_async", partial(_send_in_horovod, True))
+    wrap(horovod.mpi_ops, "_allgather_async", partial(_send_in_horovod, False))
     for name in _OF_HOROVOD:
         wrap(horovod, name, _wait_in_horovod)
 
@@ -90,6 +99,14 @@ def _broadcast_in_horovod(
             group.ranks, traffic.broadcast_bytes(tensor, group.rank() - root, group.size())
         )
     return original(tensor, output, root, name, group)
+
+
+def _send_in_horovod(reduces: bool, original: Any, tensor: Tensor, /, *arguments: Any) -> Any:
+    if not is_unguarded():
+        group = arguments[-1]
+        copies = (group.size() - 1) * (2 / group.size() if reduces else 1)
+        traffic.count(group.ranks, round(copies * tensor.nbytes))
+    return original(tensor, *arguments)
 
 
 def _wait_in_horovod(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -68,9 +68,12 @@ def test_the_monitor_of_deepspeed_gets_curves_over_its_samples(tmp_path: Path) -
 
 
 @pytest.mark.horovod
-def test_a_slow_machine_is_named_behind_a_call_of_horovod(tmp_path: Path) -> None:
+def test_the_calls_of_horovod_show_a_slow_machine_and_count_as_bytes(tmp_path: Path) -> None:
     launcher = BIN / "horovodrun", "--gloo", "-np", 2, "-H", "localhost:2"
-    assert output_of(*RUN, *launcher, *PYTHON, "horovod", tmp_path).count("Rank 1 is slow") == 1
+    output = output_of(*RUN, *launcher, *PYTHON, "horovod", tmp_path)
+    assert output.count("Rank 1 is slow") == 1
+    (counted,) = re.findall(r"Link: This worker sent (.+?B) in all", output)
+    assert float(Quantity(counted)) == pytest.approx(8e6, rel=0.1)
 
 
 @pytest.mark.parametrize(("method", "ranks"), [("auto", 1), ("controlled_streaming", 2)])

@@ -86,6 +86,8 @@ def horovod() -> None:
     model = network()
     optimizer = hvd.DistributedOptimizer(torch.optim.AdamW(model.parameters()))
     train_unevenly(model, optimizer, hvd.rank(), hvd.allreduce)
+    hvd.allgather(torch.zeros(10**6))
+    hvd.allreduce(torch.zeros(10**6))
 
 
 def unseeded() -> None:
@@ -104,6 +106,7 @@ def unseeded() -> None:
             with torch.no_grad():
                 outputs = ddp.module(torch.randn(8192, 64))
             dist.all_gather([torch.empty_like(outputs)] * dist.get_world_size(), outputs)
+            dist.all_to_all_single(torch.empty_like(outputs), outputs)
     dist.barrier()
 
 
