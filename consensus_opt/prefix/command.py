@@ -85,12 +85,10 @@ def run(
     Write it before a launcher or an application, or before python after mpirun and srun:
 
     \b
-        consensus-opt run --method controlled_streaming -- \\
-            horovodrun -np 8 python train.py
+        consensus-opt run --method auto -- horovodrun -np 8 python train.py
 
-    By default, the nodes send quantized gradients and stay identical. With controlled_streaming
-    they take local steps under consensus control, and send about a quarter of those bytes.
-    With auto, the job measures its link and its data, and chooses by itself.
+    With auto, the job times the methods that keep DDP's loss, and takes the fastest. Without
+    --method, the nodes send quantized gradients and stay identical.
     """  # noqa: D301
     options = f"replica-size={replica_size or 'auto'}"
     if not check_identical:
