@@ -14,8 +14,9 @@ from unittest.mock import patch
 
 import numpy as np
 
-from consensus_opt.methods import motion, steering, tuning
+from consensus_opt.methods import motion, steering
 from consensus_opt.methods.default_rule import DefaultRule
+from consensus_opt.methods.descent import Descent
 from consensus_opt.methods.motion import Motion, rounded
 from consensus_opt.methods.steering_rules import peak_of, toward
 from consensus_opt.methods.steering_state import Gains, Reading, SteeringState
@@ -54,7 +55,7 @@ def _shortfall(self: Motion, workers: int) -> float:
 
 def capped_rate() -> AbstractContextManager[object]:
     """Let no measurement lift the cap on the learning rate, as until 0.7.0."""
-    return patch.object(tuning, "CLEAR_DESCENT", math.inf)
+    return patch.object(Descent, "headroom", lambda *_: 0.0)
 
 
 @contextmanager

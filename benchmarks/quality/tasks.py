@@ -99,6 +99,7 @@ HELD_OUT = {
 """No default of the package may be chosen on these."""
 UNTUNED = {
     **_untuned("adamw", _GPT_ADAMW),
+    "adamw-high-constant-rate": replace(_GPT_ADAMW, decay=constant, warm_up=0),
     **_untuned("cnn-adamw", _CNN_ADAMW),
     "fine-tuning": _on(
         data.prose,

@@ -54,10 +54,14 @@ class Descent(NamedTuple):
             weight=_smoothed(self.weight, 1.0),
         )
 
-    @property
-    def headroom(self) -> float:
-        """From 0 where the rate is high already, to 1 where it is clearly low."""
-        return min(1.0, max(0.0, self.cosine / tuning.CLEAR_DESCENT))
+    def headroom(self, lr: float) -> float:
+        """From 0 where this rate is high already, to 1 where it is low.
+
+        A rate that stays at its peak is further from diverging than a schedule's peak. So it counts
+        as low unless the model overshoots, and any other only while the descent is clear.
+        """
+        is_constant = 0 < lr == self.peak_lr
+        return min(1.0, max(0.0, self.cosine / tuning.CLEAR_DESCENT + is_constant))
 
     def shortfall(self, workers: int) -> float:
         """Return how much longer a worker's gradient is than their mean, up to ``sqrt(n)``."""

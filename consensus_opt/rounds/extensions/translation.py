@@ -130,7 +130,7 @@ class Translation(Extension):
             peak *= blocking_cap(context.engine.lr(), peak)
         found = _capped(context, state, shortfall, peak, is_compiled)
         if _is_measured(context):
-            found = _lifted(found, state.steering.descent, workers)
+            found = _lifted(found, state.steering.descent, context.engine.lr(), workers)
         return found._replace(max_alpha=alpha_cap(state.clock))
 
 
@@ -168,14 +168,14 @@ def _capped(
     return Factors(min(shortfall, most / lr) if 0 < lr < most else 1.0, shortfall)
 
 
-def _lifted(capped: Factors, descent: Descent, workers: int) -> Factors:
+def _lifted(capped: Factors, descent: Descent, lr: float, workers: int) -> Factors:
     """Move the factors toward the whole shortfall, as far as the rate has headroom.
 
     Momentum sums up a gradient that keeps its direction. So the workers' updates then agree more
     than their gradients do, and understate the shortfall.
     """
     whole = max(capped.shortfall, descent.shortfall(workers))
-    rate, shortfall = (each + descent.headroom * (whole - each) for each in capped[:2])
+    rate, shortfall = (each + descent.headroom(lr) * (whole - each) for each in capped[:2])
     return Factors(rate, shortfall)
 
 

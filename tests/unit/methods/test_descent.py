@@ -16,9 +16,10 @@ from tests.support.noise import Run
 
 COMMON, OWN = np.eye(5)[0], np.eye(5)[1:]
 """Four workers share one direction, and each has another to itself."""
+PEAK, DECAYED = 0.1, 0.09
 
 
-def after(signs: Iterable[float], start: Descent | None = None, lr: float = 0.1) -> Descent:
+def after(signs: Iterable[float], start: Descent | None = None, lr: float = PEAK) -> Descent:
     descent = start or Descent()
     for step, sign in enumerate(signs):
         descent = descent.after(sign * COMMON + (-1) ** step * OWN, lr)
@@ -26,19 +27,26 @@ def after(signs: Iterable[float], start: Descent | None = None, lr: float = 0.1)
 
 
 def test_there_is_headroom_while_the_gradient_keeps_its_direction() -> None:
-    assert Descent().headroom == 0
-    assert after([1] * 5).headroom == 1
-    assert after([1, -1] * 15, after([1] * 3)).headroom == 0
+    assert Descent().headroom(DECAYED) == 0
+    assert after([1] * 5).headroom(DECAYED) == 1
+    assert after([1, -1] * 15, after([1] * 3)).headroom(DECAYED) == 0
 
 
 def test_one_step_does_not_overturn_the_verdict() -> None:
-    assert after([-1], after([1] * 20)).headroom == 1
-    assert after([1, -1] * 10 + [-1, -1]).headroom == 0
+    assert after([-1], after([1] * 20)).headroom(DECAYED) == 1
+    assert after([1, -1] * 10 + [-1, -1]).headroom(DECAYED) == 0
 
 
 def test_what_held_at_a_lower_rate_does_not_count() -> None:
     low = after([1] * 20)
-    assert (after([1], low, lr=0.2).headroom, low.after(COMMON + OWN, 0.1).headroom) == (0, 1)
+    assert after([1], low, lr=2 * PEAK).headroom(DECAYED) == 0
+    assert low.after(COMMON + OWN, PEAK).headroom(DECAYED) == 1
+
+
+def test_in_mere_noise_only_a_constant_rate_has_headroom() -> None:
+    in_noise = Descent(cosine=0.0, peak_lr=PEAK)
+    assert [in_noise.headroom(lr) for lr in (DECAYED, PEAK, 2 * PEAK)] == [0, 1, 0]
+    assert after([1, -1] * 15).headroom(PEAK) == 0
 
 
 def test_the_shortfall_is_that_of_the_gradients_whatever_their_scales() -> None:
