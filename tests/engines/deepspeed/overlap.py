@@ -332,7 +332,7 @@ def _masters(engine: Any) -> Tensor:
 
 @CHECKS.add
 @SMALL_BUCKETS
-def each_value_that_ranks_write_to_gradients_has_one_owner(folder: Path) -> None:
+def quantized_gives_each_edited_value_one_owner(folder: Path) -> None:
     """Only the second step edits. Its update has what one worker or the other wrote, clipped."""
     cases = [
         (1, "bf16", _add_in_place, {}),

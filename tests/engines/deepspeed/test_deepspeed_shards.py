@@ -46,7 +46,7 @@ UNDER_ZERO += ["resumes_after_overflows_under_zero"]
 UNDER_ZERO += ["takes_the_older_forms_of_zero", "records_the_stream_that_reduces_a_large_gradient"]
 UNDER_ZERO += ["overlaps_a_shard_that_begins_inside_a_parameter"]
 UNDER_ZERO += ["takes_a_layer_that_repeats_in_a_later_step"]
-UNDER_ZERO += ["averages_what_ranks_write_to_gradients"]
+UNDER_ZERO += ["gives_each_edited_value_one_owner"]
 CHECKS = [
     *("timeout_of_init_distributed", "timeouts"),
     *("shards", "shard_methods", "shards_clip", "shards_overflow", "shards_saved"),
