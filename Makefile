@@ -53,7 +53,7 @@ bench: $(STAMPS)/report $(STAMPS)/kernels ## time the codecs against a pass thro
 
 gpu: ## run consensus-opt verify and further checks on GPUs, then time a step under each launcher (at most 20 minutes); does nothing without one
 	@if ! test -e /dev/nvidiactl; then echo "There is no GPU here: nothing was checked."; \
-	elif python3 -c 'import click, networkx, numpy, pydantic, quantiphy, sklearn, torch, wrapt; assert torch.__version__ >= (2, 6) and torch.cuda.is_available()' 2>/dev/null; then \
+	elif python3 -c 'import click, networkx, numpy, pydantic, quantiphy, sklearn, torch, wrapt; assert torch.__version__ >= (2, 15) and torch.cuda.is_available()' 2>/dev/null; then \
 		python3 -m benchmarks.gpu --json benchmarks/results/gpu.json $(ARGS); \
 	else $(MAKE) --no-print-directory $(STAMPS)/report && $(IN_ENV) \
 		python -m benchmarks.gpu --json benchmarks/results/gpu.json $(ARGS); fi
@@ -72,10 +72,10 @@ dist: $(STAMPS)/test ## build sdist and wheel, and try the wheel and a git URL i
 
 engines: $(STAMPS)/engines ## install Open MPI with mpi4py, Horovod and DeepSpeed
 
-newest: ## test engines and frameworks with the newest torch, DeepSpeed, transformers, accelerate and lightning (7 GB)
+newest: ## test engines and frameworks with the newest torch, DeepSpeed, transformers, accelerate and lightning
 	@tools/newest.sh $(PYTEST) $(ARGS)
 
-oldest: ## the same tests with the lowest releases of torch and DeepSpeed that the package accepts (6 GB)
+oldest: ## the same tests with the lowest releases of torch and DeepSpeed that the package accepts
 	@tools/oldest.sh $(PYTEST) $(ARGS)
 
 clean: ## remove the environments and everything that was made here
@@ -110,6 +110,6 @@ $(STAMPS)/test: $(INSTALLER)
 	@source tools/lib.sh && debian_install dataset-fashion-mnist iproute2 || true
 	@mkdir -p $(@D) && touch $@ $(STAMPS)/demo $(STAMPS)/report $(STAMPS)/lint $(STAMPS)/docs
 
-$(STAMPS)/engines: tools/engines.sh tools/cxx17 $(STAMPS)/test
+$(STAMPS)/engines: tools/engines.sh tools/cxx20 $(STAMPS)/test
 	@tools/engines.sh
 	@mkdir -p $(@D) && touch $@

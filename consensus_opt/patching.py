@@ -20,12 +20,12 @@ from weakref import WeakMethod
 import wrapt
 
 TESTED = {
-    "accelerate": "1.15.0",
-    "deepspeed": "0.19.8",
+    "accelerate": "1.16.0",
+    "deepspeed": "0.20.4",
     "horovod": "0.28.1",
     "lightning": "2.6.6",
-    "torch": "2.13.0",
-    "transformers": "5.24.0",
+    "torch": "2.16.0",
+    "transformers": "5.27.1",
 }
 """The releases that errors recommend: those of ``constraints.txt``."""
 

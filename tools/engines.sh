@@ -51,10 +51,10 @@ print(sys.argv[1], f"torch-{torch.__version__}", sys.implementation.cache_tag, p
 END
 }
 
-# What pip builds. For `make newest` and `make oldest` it is the source without its CUDA part: beside a
-# CUDA build of torch, Horovod would need a whole toolkit as soon as it finds nvcc, and the tests use no GPU.
+# What pip builds. Where no GPU will run it, that is the source without its CUDA part: beside a CUDA
+# build of torch, Horovod would need a whole toolkit as soon as it finds nvcc.
 horovod_source() {
-    if [[ -z $ONLY_FOR_TESTS ]]; then pin horovod; return; fi
+    if [[ -z $ONLY_FOR_TESTS && -e /dev/nvidiactl ]]; then pin horovod; return; fi
     pip download -qq --no-build-isolation --no-deps -d "$1" "$(pin horovod)" >&2 &&
         tar -xf "$1"/*.tar.gz -C "$1" &&
         sed -i 's/torch.version.cuda is not None/False/' "$1"/*/cmake/Modules/FindPytorch.cmake &&
@@ -69,7 +69,7 @@ build_horovod() {
     local built log source
     mkdir -p "$CACHE" && built=$(mktemp -d "$CACHE/build.XXXXXX") && log=$CACHE/horovod-build.log || return 1
     source=$(horovod_source "$built/source") || { rm -rf "$built"; return 1; }
-    if ! CXX=$PWD/tools/cxx17 MAKEFLAGS=-j$(nproc) \
+    if ! CXX=$PWD/tools/cxx20 MAKEFLAGS=-j$(nproc) \
         HOROVOD_WITH_PYTORCH=1 HOROVOD_WITHOUT_TENSORFLOW=1 HOROVOD_WITHOUT_MXNET=1 \
         HOROVOD_WITH_GLOO=1 HOROVOD_WITH_MPI=1 \
         pip wheel -v --no-cache-dir --no-build-isolation --no-deps -w "$built" "$source" >"$log" 2>&1; then

@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
 # install.sh EXTRA[,EXTRA...]: a virtual environment with torch, this package (editable) and its extras.
-# torch comes first and exactly as pinned: a range lets pip take a CUDA build of several GB.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source tools/lib.sh
@@ -8,13 +7,12 @@ source tools/lib.sh
 python=${PYTHON:-python3}
 
 usable() {
-    "$python" -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 10))' 2>/dev/null
+    "$python" -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null
 }
 
 if ! [[ -x $VENV/bin/pip ]]; then
-    usable || debian_install python3 python3-venv || true
     if ! usable; then
-        say "$python is not Python 3.10 or newer with the venv module; install one, or set PYTHON=..."
+        say "$python is not Python 3.15 or newer with the venv module; install one, or set PYTHON=..."
         exit 1
     fi
     say "creating $VENV"
@@ -31,18 +29,7 @@ wait
 if [[ $1 != demo ]]; then
     "$VENV/bin/python" -W ignore -m compileall -qq -j 0 "$VENV/lib" || true
 fi
-if [[ ,$1, != *,test,* || $OLDEST ]]; then
-    exit 0 # what follows serves the tests, in releases that do not fit the oldest torch
-fi
-if [[ ! -e $VENV/torchvision ]]; then
-    # For one example, and apart: beside a CPU build of torch, other packages fail to import it.
+if [[ ,$1, == *,test,* && ! $OLDEST && ! -e $VENV/torchvision ]]; then
+    # For one example, and apart: transformers would import it in every job of the tests.
     pip_install --no-deps --target "$VENV/torchvision" "$(release torchvision)"
-fi
-if [[ $OSTYPE == linux* ]]; then
-    # For the kernels' tests, and apart: DeepSpeed and torch import it wherever they find it.
-    triton=$(release triton)
-    if [[ $NEWEST || ! -e $VENV/triton/${triton/==/-}.dist-info ]]; then
-        rm -rf "$VENV/triton"
-        pip_install --no-deps --target "$VENV/triton" "$triton"
-    fi
 fi

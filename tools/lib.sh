@@ -13,7 +13,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_INPUT=1
 
 say() { printf 'consensus-opt: %s\n' "$*" >&2; }
 
-# The version that constraints.txt pins, as pip wants it: pin torch -> torch==2.13.0
+# The version that constraints.txt pins, as pip wants it: pin torch -> torch==2.16.0
 pin() { grep -m1 "^$1==" "$CONSTRAINTS"; }
 
 # The same, or the bare name where the newest release is wanted.
@@ -39,10 +39,9 @@ debian_install() {
 # need COMMAND PACKAGE...: nothing to do where the command exists, from whatever source.
 need() { command -v "$1" >/dev/null || debian_install "${@:2}"; }
 
-# The versions that are tested; on a Python older than theirs, whatever pip finds.
+# The versions that are tested.
 pip_install() {
     local pins=(-c "$CONSTRAINTS")
-    "$VENV/bin/python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || pins=()
     [[ -z $NEWEST ]] || pins=(--upgrade --upgrade-strategy eager)
     "$VENV/bin/pip" install -qq "${pins[@]}" "$@"
 }
@@ -50,7 +49,7 @@ pip_install() {
 # install_for_tests KEY: all that the tests need. It is installed again if KEY or an installer changes.
 install_for_tests() {
     local wanted
-    wanted=$(echo "$1"; cat pyproject.toml tools/{install.sh,engines.sh,lib.sh,cxx17} | cksum)
+    wanted=$(echo "$1"; cat pyproject.toml tools/{install.sh,engines.sh,lib.sh,cxx20} | cksum)
     if ! [[ -e $STAMP && $(<"$STAMP") == "$wanted" ]]; then
         tools/install.sh test
         tools/engines.sh

@@ -8,7 +8,7 @@ jobs:
   test:
     runs-on: ubuntu-latest
     # As root, with links of its own between ranks, and memory that DeepSpeed's ranks share.
-    container: {image: "python:3.11", options: --privileged --shm-size=2g}
+    container: {image: "python:3.15", options: --privileged --shm-size=2g}
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
@@ -23,7 +23,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
-        with: {python-version: "3.11"}
+        with: {python-version-file: .python-version}
       - run: make dist TAG="$GITHUB_REF_NAME"
         env: {REPOSITORY: "${{ github.server_url }}/${{ github.repository }}"}
       - uses: pypa/gh-action-pypi-publish@release/v1

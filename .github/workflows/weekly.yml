@@ -10,7 +10,7 @@ jobs:
   long:
     runs-on: ubuntu-latest
     # As root, with links of its own between ranks, and memory that DeepSpeed's ranks share.
-    container: {image: "python:3.11", options: --privileged --shm-size=2g}
+    container: {image: "python:3.15", options: --privileged --shm-size=2g}
     timeout-minutes: 300
     steps:
       - uses: actions/checkout@v5

@@ -68,7 +68,7 @@ def run(arguments: Sequence[str]) -> None:
     """Run the example in this process."""
     script = launchers.ROOT / "examples" / "imagenet.py"
     sys.argv = [str(script), *arguments]
-    sys.path[:0] = map(os.fspath, (script.parent, launchers.ROOT / "tools" / "vision"))
+    sys.path[:0] = map(os.fspath, (script.parent, Path(sys.prefix, "torchvision")))
     runpy.run_path(str(script), run_name="__main__")
 
 

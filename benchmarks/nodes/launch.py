@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from benchmarks.common.launchers import ROOT, Run, execute
 
 LAUNCHERS = ("horovodrun", "deepspeed", "torchrun", "mpirun")
 HOSTS = network.address(0), network.address(1)
-VISION = ROOT / "tools" / "vision"
+VISION = Path(sys.prefix, "torchvision")
 _SSH = """#!/bin/bash
 # Stands for ssh between the namespaces. A host is named by its address, so that the name resolves.
 while [[ $1 != 10.0.0.* ]]; do shift; done

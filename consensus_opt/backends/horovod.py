@@ -42,8 +42,8 @@ except ImportError as error:
     raise ImportError(
         "consensus_opt.integrations.horovod needs Horovod built for this torch, and it does not "
         "load; after torch is installed, write HOROVOD_WITH_PYTORCH=1 pip install "
-        "--no-build-isolation horovod==0.28.1 (with CXX=tools/cxx17 of our repository where torch "
-        "needs C++17; `make engines` there does all of it)"
+        "--no-build-isolation horovod==0.28.1 (with CXX=tools/cxx20 of our repository, because torch "
+        "needs C++20; `make engines` there does all of it)"
     ) from error
 
 __all__ = ["HorovodPeerError", "HorovodTransport", "hvd", "initialization"]

@@ -65,7 +65,7 @@ def fault_of(has_variable: bool, versions: Versions) -> str:
     if _is_older(versions.nccl, "2.26"):
         return (
             f"NCCL {versions.nccl} ignores NCCL_LAUNCH_ORDER_IMPLICIT {{where}}, and {_MAY_HANG}; "
-            "install torch 2.7 or newer, which has NCCL 2.26"
+            "install a torch with NCCL 2.26 or newer"
         )
     if not has_variable:
         return (

@@ -35,8 +35,6 @@ _DETACHED: dict[Any, Any] = {}
 because a forked process that frees one would wait for threads that it does not have."""
 _ALONE = count()
 """Numbers the groups of a single rank."""
-_ABORTS_GLOO = hasattr(dist.ProcessGroup, "abort")
-"""False in torch 2.6, where freeing a gloo group takes care: see :func:`_free_gloo`."""
 
 
 def job_timeout(*groups: Any) -> float:
@@ -69,7 +67,7 @@ def make(
     """Create a process group over these ranks, which include this one; collective over them.
 
     It inherits the GPU and the NCCL options of the group ``like``, by default those of the default
-    group. Since torch 2.15, NCCL connects at once, and guesses the GPU if it is not given.
+    group. NCCL connects at once, and guesses the GPU if it is not given.
 
     Returns:
         The group, and a PrefixStore that is private to it.
@@ -184,26 +182,8 @@ def is_open(group: Any) -> bool:
 
 def release(group: Any, pid: int) -> None:
     """Close an unused group that process ``pid`` created, unless torch has closed it."""
-    if os.getpid() != pid or not is_open(group):
-        return
-    if _ABORTS_GLOO:
+    if os.getpid() == pid and is_open(group):
         abort(group)
-    elif not (_DETACHED[group] if group in _DETACHED else "nccl" in dist.get_backend_config(group)):
-        _free_gloo(group)
-
-
-def _free_gloo(group: Any) -> None:
-    """Let torch 2.6 free a gloo group, whose threads would otherwise poll for ever.
-
-    The group's destructor holds the GIL while it waits for these threads, which may need it. That
-    of the backend's own Python object releases the GIL, so that object has to go last.
-    """
-    backend = group._get_backend(torch.device("cpu"))
-    weakref.finalize(group, lambda _: None, backend).atexit = False
-    if group in _DETACHED:
-        del _DETACHED[group]
-    else:
-        dist.destroy_process_group(group)
 
 
 def abort(group: Any) -> None:
@@ -212,10 +192,7 @@ def abort(group: Any) -> None:
         disconnect(group)
         if (backend := _DETACHED.pop(group)) is not None:
             backend.abort()
-        return
-    if not _ABORTS_GLOO:
-        disconnect(group)
-    if _ABORTS_GLOO or "nccl" in dist.get_backend_config(group):
+    else:
         _TORCH._abort_process_group(group)  # destroy_process_group() would warn about hooks
 
 

@@ -45,7 +45,6 @@ def serve_store(host: str, port: int, timeout: timedelta, is_shared: bool = Fals
     host, port = listener.getsockname()[:2]
     options = {"is_master": True, "wait_for_workers": False, "timeout": timeout}
     options["multi_tenant"] = is_shared
-    options["use_libuv"] = torch.__version__ >= "2.8"  # an older libuv server may refuse a socket
     return _DIST.TCPStore(host, port, master_listen_fd=listener.detach(), **options)
 
 

@@ -37,7 +37,7 @@ BACKENDS = {
         "'built with ' + ', '.join("
         "b for b in ('mpi', 'gloo', 'nccl', 'cuda') if getattr(backend, f'{b}_built')())",
         "HOROVOD_WITH_PYTORCH=1 HOROVOD_WITH_GLOO=1 pip install --no-build-isolation horovod "
-        "(torch >= 2.1 needs a compiler set to C++17: in a clone, make engines)",
+        "(torch needs a compiler set to C++20: in a clone, make engines)",
     ),
     "deepspeed": (
         "import deepspeed; from deepspeed.accelerator import get_accelerator",

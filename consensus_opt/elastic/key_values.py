@@ -96,7 +96,7 @@ class Store(dist.Store):  # type: ignore[misc, name-defined]
             with _proving(self._socket):
                 answer_challenge(self._connection, secret.key("node"))
                 deliver_challenge(self._connection, secret.key("store"))
-        except (AuthenticationError, AssertionError):  # Python 3.11 asserts a challenge's form
+        except AuthenticationError:
             raise secret.SecretError(
                 f"its secret is not the one in {secret.source()}. {secret.REMEDY}"
             ) from None

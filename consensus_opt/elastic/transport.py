@@ -198,7 +198,7 @@ class MemberTransport(BackendTransport):
     def _close(self) -> None:
         try:
             with suppress(KeyError, RuntimeError):
-                self._groups["nccl"].abort()  # in torch 2.6 only the backend has abort()
+                self._groups["nccl"].abort()
             if self._store is not None:
                 self._store.close()
             with self._using:

@@ -123,20 +123,6 @@ def transport_along(
     return TorchTransport(group, timeout)
 
 
-@contextmanager
-def _in_subgroups() -> Iterator[None]:
-    """Fix checkpoints of torch 2.6, which send to global rank 0 instead of the group's rank 0."""
-    original = _DistWrapper.__init__
-
-    def fixed(self: Any, group: Any, *arguments: Any) -> None:
-        original(self, group, *arguments)
-        self.coordinator_rank = dist.get_global_rank(group, 0)
-
-    with patched(_DistWrapper, __init__=fixed if torch.__version__[:4] == "2.6." else original):
-        yield
-
-
-@_in_subgroups()
 def save(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) -> Path:
     """Save model, optimizer and method state with ``torch.distributed.checkpoint``; collective.
 
@@ -165,7 +151,6 @@ def save(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) ->
     return replica_folders.folder(folder, optimizer.transport.rank)
 
 
-@_in_subgroups()
 def load(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) -> None:
     """Load what :func:`save` saved; collective.
 

@@ -103,13 +103,13 @@ class ShardAverager(HookedAverager):
     def _make_plan(self) -> None:
         super()._make_plan()
         for group in self._groups:
-            is_rescaled = isinstance(getattr(group, "_all_reduce_hook", None), _Rescale)
+            is_rescaled = isinstance(group._all_reduce_hook, _Rescale)
             factor = divide_factor(group)
             if factor is not None and not is_rescaled:
                 raise ValueError(
                     f"FSDP's gradient divide factor is {factor}, and quantized_gradients() applies "
-                    "it in FSDP's all-reduce hook, which has been replaced or is missing; call "
-                    "set_all_reduce_hook() before fsdp.consensus(), with torch 2.7 or newer"
+                    "it in FSDP's all-reduce hook, which has been replaced; call "
+                    "set_all_reduce_hook() before fsdp.consensus()"
                 )
 
     def _arrive(self, parameter: Any) -> None:
@@ -127,8 +127,6 @@ def keep_divide_factor(group: Any, owner: Any) -> Callable[[], None]:
     Returns:
         A function that undoes this.
     """
-    if not hasattr(group, "_all_reduce_hook"):  # torch 2.6 has none
-        return lambda: None
     rescale = _Rescale(group, owner)
     group._all_reduce_hook = rescale
     return rescale.remove
@@ -166,17 +164,16 @@ class _Rescale:
 
 def divide_factor(group: Any) -> float | None:
     """Return the gradient divide factor that the script has set for a group, if any."""
-    older = getattr(group, "reduce_scatter_divide_factor", None)
-    return getattr(group, "gradient_divide_factor", older)
+    factor: float | None = group.gradient_divide_factor
+    return factor
 
 
 def parameter_groups(model: nn.Module) -> Iterator[Any]:
-    """Yield FSDP's groups of parameters; in older releases of torch a module has at most one."""
+    """Yield FSDP's groups of parameters."""
     sharded = (module for module in model.modules() if isinstance(module, FSDPModule))
     states: dict[Any, None] = dict.fromkeys(module._get_fsdp_state() for module in sharded)
     for state in states:  # modules that were sharded in one call share theirs
-        groups = getattr(state, "_fsdp_param_groups", None)
-        yield from filter(None, [state._fsdp_param_group] if groups is None else groups)
+        yield from state._fsdp_param_groups
 
 
 def _check_devices(parameters: list[Any]) -> None:

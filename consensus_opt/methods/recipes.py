@@ -8,7 +8,7 @@ from typing import Literal, TypeAlias, TypedDict
 
 import networkx as nx
 import torch
-from typing_extensions import Unpack
+from typing import Unpack
 
 from consensus_opt.compression.parameters import LOW_RANK, ONE_BIT
 from consensus_opt.errors import integer, not_negative

@@ -240,8 +240,7 @@ class MeanOnRequest:
             self._is_leaving.set()
             request = _LEAVES, self._rank, self._turn, self._rank
             calls = [partial(self._peers.ask, rank, *request) for rank in self._ranks if is_wanted]
-            with suppress(RuntimeError):  # Python 3.12.0 to 3.12.2 start no thread at exit
-                wait([threads.start(each, _THREAD) for each in calls])
+            wait([threads.start(each, _THREAD) for each in calls])
             self._peers.close()
             with self._tensors_lock:  # a thread that is inside of torch would abort the exit
                 self._at_exit.cancel()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from typing import Any
 
-from typing_extensions import Self
+from typing import Self
 
 _LATEST = threading.local()
 

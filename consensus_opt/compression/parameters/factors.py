@@ -113,9 +113,8 @@ def _is_narrow(device: torch.device, *sizes: int) -> bool:
 
 @cache
 def _has_narrow_products(device: torch.device) -> bool:
-    if device.type == "cuda":  # from that release on, torch returns such products in fp32
-        is_supported = torch.__version__ >= "2.8" and not torch.version.hip
-        return is_supported and torch.cuda.get_device_capability(device) >= (8, 0)
+    if device.type == "cuda":
+        return not torch.version.hip and torch.cuda.get_device_capability(device) >= (8, 0)
     if device.type != "cpu" or not torch.cpu._is_avx512_bf16_supported():
         return False
     levels = torch.full((64, 64), LEVELS, dtype=torch.int8, device=device)

@@ -123,10 +123,8 @@ def _obstacle_in_group(models: Models, group: Any) -> str:
         )
     if len(info.mesh.mesh.argmin(0).unique()) > 1:  # the lowest ranks write a checkpoint
         return "under FSDP on a mesh whose ranks are out of order; use init_device_mesh"
-    if getattr(group, "_all_reduce_hook", None) is not None:
+    if group._all_reduce_hook is not None:
         return "under FSDP with an all-reduce hook of its own"
-    if divide_factor(group) is not None and not hasattr(group, "_all_reduce_hook"):
-        return "under FSDP with a gradient divide factor; that needs torch 2.7 or newer"
     return ""
 
 

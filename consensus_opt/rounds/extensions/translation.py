@@ -248,6 +248,4 @@ def _decouples_decay(optimizer: Any, group: dict[str, Any]) -> bool:
     flags = [getattr(optimizer, "adam_w_mode", None), *map(group.get, _DECOUPLING_FLAGS)]
     if (flag := next((each for each in flags if each is not None), None)) is not None:
         return bool(flag)
-    if type(optimizer) in (Adam, AdamW):  # torch 2.6 and older
-        return type(optimizer) is AdamW
     return isinstance(decay, Tensor) or decay >= tuning.DECOUPLED_DECAY

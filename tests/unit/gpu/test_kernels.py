@@ -1,6 +1,6 @@
 """The fused kernels: in Triton's interpreter against the plain operations, and compiled for GPUs.
 
-Only child processes import Triton, from the folder into which ``tools/install.sh`` puts it.
+Only child processes use Triton, because its interpreter cannot be switched off again.
 """
 
 from __future__ import annotations
@@ -36,16 +36,10 @@ from tests.support import one_bit
 from tests.support.harness import run_ranks
 
 CPU = torch.device("cpu")
-TRITON = Path(os.environ.get("CONSENSUS_OPT_TRITON") or Path(sys.prefix, "triton"))
-needs_triton = pytest.mark.skipif(
-    not (TRITON.exists() or os.environ.get("CI")), reason="`tools/install.sh test` installs Triton"
-)
 
 
-def use_triton(folder: Path, is_interpreted: bool) -> None:
-    assert folder.exists(), f"Triton is not in {folder}; write `tools/install.sh test`"
+def use_triton(is_interpreted: bool) -> None:
     os.environ["TRITON_INTERPRET"] = str(int(is_interpreted))
-    sys.path.insert(0, str(folder))
     if is_interpreted and "triton" in sys.modules:  # a CUDA build of torch has imported its own
         importlib.reload(sys.modules["triton.language.standard"])  # to interpret tl.sum too
         importlib.reload(sys.modules["triton.language"])
@@ -85,25 +79,24 @@ def bytes_for_a_value() -> dict[str, float]:
     return {name: moved[name] / values[name] for name in values}
 
 
-def interpret(_: int, folder: Path) -> dict[str, float]:
-    use_triton(folder, is_interpreted=True)
+def interpret(_: int) -> dict[str, float]:
+    use_triton(is_interpreted=True)
     self_check.DEVICE_TYPE = "cpu"  # or it would check the CPU kernels
     assert self_check._difference(CPU) == ""
     return bytes_for_a_value()
 
 
-@needs_triton
 def test_kernels_give_the_bits_of_the_plain_operations_in_one_pass() -> None:
-    (found,) = run_ranks(1, interpret, TRITON, timeout=400)
+    (found,) = run_ranks(1, interpret, timeout=400)
     assert found.keys() == KERNELS.keys()
     for name, (size, _) in KERNELS.items():
         assert 0 < found[name] <= size + 0.3, name
 
 
-def train_beside_plain_ranks(rank: int, folder: Path) -> None:
+def train_beside_plain_ranks(rank: int) -> None:
     launches, run = Counter[str](), fused.launch
     if rank == 1:
-        use_triton(folder, is_interpreted=True)
+        use_triton(is_interpreted=True)
         vars(self_check).update(DEVICE_TYPE="cpu", has_kernels=lambda _: True)
         fused.ROWS = 8  # the interpreter's time goes with the number of programs
         fused.launch = lambda *given: (launches.update([given[0]]), run(*given))
@@ -128,14 +121,13 @@ def train_beside_plain_ranks(rank: int, folder: Path) -> None:
     assert launches.keys() == (KERNELS.keys() if rank == 1 else set())
 
 
-@needs_triton
 def test_ranks_with_and_without_kernels_train_as_one_simulation() -> None:
-    run_ranks(3, train_beside_plain_ranks, TRITON, timeout=400)
+    run_ranks(3, train_beside_plain_ranks, timeout=400)
 
 
-def compile_kernels(_: int, folder: Path, cache: Path) -> dict[tuple[str, int], str]:
+def compile_kernels(_: int, cache: Path) -> dict[tuple[str, int], str]:
     """Return the PTX of each kernel and GPU, for the arguments that the self-check passes."""
-    use_triton(folder, is_interpreted=False)
+    use_triton(is_interpreted=False)
     os.environ["TRITON_CACHE_DIR"] = str(cache)
     import triton
     from triton.backends.compiler import GPUTarget
@@ -164,9 +156,8 @@ def compile_kernels(_: int, folder: Path, cache: Path) -> dict[tuple[str, int], 
     return found
 
 
-@needs_triton
 def test_kernels_compile_for_a100_and_h100_and_round_as_a_cpu_does(tmp_path: Path) -> None:
-    (found,) = run_ranks(1, compile_kernels, TRITON, tmp_path, timeout=400)
+    (found,) = run_ranks(1, compile_kernels, tmp_path, timeout=400)
     assert found.keys() == {(name, capability) for name in KERNELS for capability in (80, 90)}
     for (name, capability), ptx in found.items():
         assert f".target sm_{capability}" in ptx
