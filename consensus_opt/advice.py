@@ -3,8 +3,6 @@
 Users of ``consensus-opt run`` do not edit their scripts, and hold no optimizer of ours.
 """
 
-from __future__ import annotations
-
 import threading
 
 UNDER_PREFIX = threading.Event()

@@ -4,8 +4,6 @@ Checks take any numeric type and return a plain ``int`` or ``float``: ranks comp
 configurations by their ``repr`` (contract C3), and NumPy writes its own numbers differently.
 """
 
-from __future__ import annotations
-
 import math
 import numbers
 from datetime import timedelta

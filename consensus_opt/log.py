@@ -8,8 +8,6 @@ A line that cannot be written is dropped. ``logging`` and ``warnings`` alone wou
 closed stream, and leave the line in a buffer with which the process later fails to exit.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import warnings

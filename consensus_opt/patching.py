@@ -4,8 +4,6 @@ Where a library has dropped a name, its patch is skipped if nothing is lost by t
 :func:`require` fails when the job starts, and not hours later at a save or a restart.
 """
 
-from __future__ import annotations
-
 import gc
 import inspect
 import sys

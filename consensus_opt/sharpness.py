@@ -13,13 +13,11 @@ needs ``buffers=Recompute(batches)``. A ``Simulation`` holds all layers in one t
 ``normalize=simulation.model``, and with BatchNorm a ``loss()`` in training mode.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -33,8 +31,8 @@ from consensus_opt.optimizer.mean_model.snapshot import Snapshot
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.transport import Transport, total
 
-Loss: TypeAlias = Callable[[], Any]
-Rows: TypeAlias = list[Tensor]
+type Loss = Callable[[], Any]
+type Rows = list[Tensor]
 _TRIES = 40
 _MAX_STEPS = 1000
 
@@ -327,11 +325,11 @@ class _Mean:
 
     def _scale(self, scaling: Scaling, offset: Rows) -> Rows:
         """Load the scaled mean model, and return the offsets of the scaled workers from it."""
-        own = scaling.of(list(map(torch.add, self._centre, offset)))
+        own = scaling.of(list(map(torch.add, self._centre, offset, strict=True)))
         self._centre = scaling.of(self._centre)
         self._load()
         self._settings["normalize"] = True
-        return list(map(torch.sub, own, self._centre))
+        return list(map(torch.sub, own, self._centre, strict=True))
 
     def first_rise(
         self,

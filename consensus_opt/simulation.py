@@ -4,8 +4,6 @@ All workers' parameters are the rows of one ``(n, P)`` parameter; ``torch.func.v
 models at once; a ``ConsensusOptimizer`` over a ``StackedTransport`` runs the real methods on them.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -6,8 +6,6 @@ The model is a name on the hub or a folder. What differs from a script for Accel
 Accelerator is that of consensus_opt and has a method, and the mean model is tested and saved.
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

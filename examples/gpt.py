@@ -3,8 +3,6 @@
 torchrun --nproc-per-node 2 examples/gpt.py README.md docs/*.md
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -8,8 +8,6 @@ judged on that. The same command resumes. docs/recipes.md has the commands for h
 deepspeed, mpirun and Slurm, and a small folder to try them on.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import time

@@ -1,7 +1,5 @@
 """The data loaders of `imagenet.py`, with the augmentation of its recipes."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator
 from itertools import count, islice

@@ -4,8 +4,6 @@ Your own script needs one of these classes. Without a method each is its library
 which averages gradients in every step.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Hyperparameters for ImageNet and for short runs, and how they change with the batch size."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 

@@ -8,8 +8,6 @@ every model gets the same probe: each rank takes a few steps on batches of its o
 training loss is followed from the model toward the end of these steps.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 import torch

@@ -4,8 +4,6 @@ A test says what it needs by a marker (mpi, horovod, deepspeed). Where that is m
 left out and the header says so; in CI the run fails instead, so that nothing goes untested unseen.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

@@ -13,8 +13,6 @@ Two things are left to ``help()``: a ``Note:`` section, which has internals or w
 too, and the errors of a wrong call, whose messages say what to change.
 """
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterator

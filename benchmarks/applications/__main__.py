@@ -6,8 +6,6 @@ Without --kept it makes the runs that the file lacks. That needs root, idle core
 applications; see benchmarks/README.md.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """Writes the data, initial weights and configurations that the applications read."""
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess

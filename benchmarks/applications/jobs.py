@@ -1,7 +1,5 @@
 """Starts a job on nodes of its own, and follows its steps by the lines that it prints."""
 
-from __future__ import annotations
-
 import math
 import re
 import shlex

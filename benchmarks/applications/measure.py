@@ -1,7 +1,5 @@
 """The three measurements: the plain job, streaming with and without edits, and untimed jobs."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ A job runs in a folder of its own, beside the folder `inputs`. It validates and 
 middle of its training, and at the end.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from abc import ABC, abstractmethod

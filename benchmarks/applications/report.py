@@ -1,7 +1,5 @@
 """The two tables of the applications: their steps' times, and their losses."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from statistics import fmean, stdev

@@ -5,8 +5,6 @@
 Without --kept it makes the runs that the file lacks, which needs CIFAR-10.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from benchmarks.auto import skew

@@ -1,7 +1,5 @@
 """Workers whose data differ: the cosine that `auto()` measures, and what streaming then loses."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Runs that the JSON file holds are not repeated. The pretrained models come from Hugging Face.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import product
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Adam on a table whose columns are not standardized, on four stacked workers."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import torch

@@ -5,8 +5,6 @@ optimizer on a copy of the parameters, from which no gradient is ever computed. 
 distance of that copy from the model, over the distance that the model has moved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import cache, partial
@@ -184,7 +182,7 @@ def _train(task: tasks.Task, model: nn.Module, followers: list[Follower], seed: 
     optimizer = task.optimizer(iter(parameters))
     schedule = task.schedule(optimizer)
     for inputs, targets in task.batches(seed, WORKERS):
-        losses = map(tasks.loss, map(model, inputs), targets)
+        losses = map(tasks.loss, map(model, inputs), targets, strict=True)
         by_worker = [torch.autograd.grad(loss, parameters) for loss in losses]
         by_parameter = list(zip(*by_worker, strict=True))
         for parameter, gradients in zip(parameters, by_parameter, strict=True):

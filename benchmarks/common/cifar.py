@@ -4,8 +4,6 @@ The folder holds the six files of the official binary version, or images as
 `train/<class>/<name>.png` and `test/<class>/<name>.png`. Nothing is downloaded.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

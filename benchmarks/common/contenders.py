@@ -1,7 +1,5 @@
 """DDP and controlled streaming, each as one rank trains with it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

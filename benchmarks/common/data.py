@@ -6,8 +6,6 @@ worker sees another's samples within an epoch, and every rank makes the same num
 methods that communicate after a given number of steps rely on.
 """
 
-from __future__ import annotations
-
 import gzip
 import math
 from collections.abc import Iterable, Iterator

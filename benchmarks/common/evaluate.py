@@ -1,7 +1,5 @@
 """What a run is judged by: the loss and the accuracy of a model."""
 
-from __future__ import annotations
-
 import copy
 
 import torch

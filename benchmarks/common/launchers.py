@@ -5,8 +5,6 @@ each sees fit. So every process of a run carries a mark in its environment, and 
 when the run is over is killed.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Timing between ranks: interleaved, the slowest rank counts, medians of several."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

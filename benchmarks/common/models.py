@@ -5,8 +5,6 @@ BatchNorm, whose running statistics each worker gathers alone and which therefor
 to buffers, or GroupNorm, which has none.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import pad, relu

@@ -1,7 +1,5 @@
 """Runs a function on real ranks: forked processes in one gloo group, with a time limit."""
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import multiprocessing

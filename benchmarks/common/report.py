@@ -1,7 +1,5 @@
 """The tables and figures of all studies."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The shapes of the parameters of well-known models, in the order of the forward pass."""
 
-from __future__ import annotations
-
 import math
 
 Shapes = list[tuple[int, ...]]

@@ -1,7 +1,5 @@
 """Simulated workers for models with convolutions."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 from torch.func import functional_call

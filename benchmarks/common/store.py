@@ -1,7 +1,5 @@
 """Runs that are kept in a JSON file, so that a measurement can be stopped and gone on with."""
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence

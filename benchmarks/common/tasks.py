@@ -4,8 +4,6 @@ A batch is that of all workers together, so any number of workers sees the same 
 is the source of Python's standard library: losses differ a little between versions of Python.
 """
 
-from __future__ import annotations
-
 import math
 import sysconfig
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The ablation of column scales, for which the package has no option."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from unittest.mock import patch
 

@@ -4,8 +4,6 @@ Nothing sleeps: a core computes for each of two ranks. The link is the loopback 
 network namespace, which needs no root.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

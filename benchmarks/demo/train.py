@@ -1,7 +1,5 @@
 """An ordinary script for DDP, which trains a small GPT. It knows nothing of consensus-opt."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from dataclasses import replace

@@ -5,8 +5,6 @@
 Parts that are not named keep their results in that file.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """What an elastic job costs while nothing fails: time and memory, on two nodes."""
 
-from __future__ import annotations
-
 import os
 import time
 from itertools import islice

@@ -4,8 +4,6 @@ They are the time from the kill until training is three periods further, minus t
 torchrun gets its best case: its agent survives, sees the death at once, and restarts all three.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """One training with seeded faults, on two to four nodes. Node 0 is never killed."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -3,8 +3,6 @@
 They are forked from a process that has imported torch, and start in a fraction of a second.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import faulthandler

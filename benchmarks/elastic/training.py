@@ -1,7 +1,5 @@
 """The script of each node: the language model with local SGD, in an elastic or ordinary job."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import time

@@ -4,8 +4,6 @@ A schedule needs its length, so each length is a training of its own. The traini
 the same processes, and a busy host slows them all equally.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from typing import Any, NamedTuple

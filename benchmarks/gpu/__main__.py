@@ -8,8 +8,6 @@ one that fails is reported, and the others go on. ``--device cpu`` runs them ove
 The last lines are a table for a report: what a step costs under each launcher, and without kernels.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -3,8 +3,6 @@
 As a program it is one rank of that example, on a GPU that it may share with other ranks.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import runpy

@@ -12,8 +12,6 @@ all nodes with the launcher and options of your training; each node is then a wo
     mpirun ... python -m benchmarks.gpu.hidden mpirun
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import os

@@ -1,7 +1,5 @@
 """A model with the parameters of a real one, whose passes keep a GPU busy for a chosen time."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

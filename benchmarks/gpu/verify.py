@@ -1,7 +1,5 @@
 """Runs `consensus-opt verify` on one node, also if it has fewer GPUs than ranks."""
 
-from __future__ import annotations
-
 import re
 import sys
 from typing import Any

@@ -4,8 +4,6 @@ Runs that the JSON file holds are not repeated, so a measurement can be stopped 
 times need root and idle cores; see benchmarks/README.md.
 """
 
-from __future__ import annotations
-
 import tempfile
 from argparse import Namespace
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 It takes a turn of some steps for each line that it reads, and answers with a line of JSON.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

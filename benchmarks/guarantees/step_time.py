@@ -4,8 +4,6 @@ Both jobs run on two nodes of one rank. They take short turns in alternating ord
 train on the same batches, so that a drift of the machine's speed hits both.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import subprocess

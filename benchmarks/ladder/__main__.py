@@ -5,8 +5,6 @@
 It makes the runs that the file lacks. Real jobs need root, and idle cores.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from benchmarks import network

@@ -1,7 +1,5 @@
 """Starts Horovod among ranks that torch.distributed connects, as `horovodrun --gloo` would."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import socket

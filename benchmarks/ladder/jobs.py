@@ -1,7 +1,5 @@
 """The jobs of the study. Do not choose the seed, or tune `auto()`, by what they show."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from random import Random

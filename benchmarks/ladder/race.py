@@ -4,8 +4,6 @@ The speed of real cores drifts by more than the differences that matter. So ther
 training finds the fastest method, and then takes short turns with `auto()`.
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 from statistics import fmean

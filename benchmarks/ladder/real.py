@@ -1,7 +1,5 @@
 """A job of real processes, each in its own network namespace. Its passes mostly sleep."""
 
-from __future__ import annotations
-
 import copy
 import os
 import time

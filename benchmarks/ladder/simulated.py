@@ -1,7 +1,5 @@
 """A job on the simulated GPU, whose clock is exact however busy the machine is."""
 
-from __future__ import annotations
-
 import torch
 
 from benchmarks.common.shapes import Shapes

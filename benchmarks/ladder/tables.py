@@ -1,7 +1,5 @@
 """The tables of the study, from its stored runs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from benchmarks.common import report

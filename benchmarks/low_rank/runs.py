@@ -1,7 +1,5 @@
 """The runs of the study: the GPT of `benchmarks.real_size`, and tasks of `benchmarks.quality`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple

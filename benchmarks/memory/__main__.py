@@ -3,8 +3,6 @@
 Each case runs in new processes, which keep no buffers of another case. See docs/results.md.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from functools import partial

@@ -8,8 +8,6 @@ for a method. Runs that the file already holds are not repeated; `--kept` shows 
 the table of the documentation.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The methods of `benchmarks.methods`, and one training by each."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from dataclasses import replace

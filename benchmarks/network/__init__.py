@@ -10,8 +10,6 @@ the end, after an error, and on Ctrl-C. Namespaces of a run that was killed outr
 the next one.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ Its ends are TAP devices, between which a thread of this process passes the fram
 `netem`, which many kernels of containers lack.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

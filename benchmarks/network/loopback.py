@@ -4,8 +4,6 @@ The program starts anew in a user namespace with a network of its own, where it 
 loopback device. That network ends with the program, and the machine's own is not touched.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -6,8 +6,6 @@ Two network namespaces are joined by a link on which an all-reduce of the fp32 g
 takes 1, 2 or 4 steps. The model is a GPT, whose steps sleep as in `pace.py`.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

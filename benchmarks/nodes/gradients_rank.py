@@ -1,7 +1,5 @@
 """One rank of `benchmarks.nodes.gradients`: each way to average takes one step in each turn."""
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Starts one job on network namespaces, with the commands that a user types on a cluster."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """Lets a rank sleep through its passes, which leaves the processor free to send as a GPU does."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 

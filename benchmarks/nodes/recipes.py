@@ -7,8 +7,6 @@ pdsh, and `slurm` needs slurmctld, slurmd and slurm-client. FOLDER takes the pla
 gets the page's images unless it has images/.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

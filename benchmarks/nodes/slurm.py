@@ -1,7 +1,5 @@
 """A Slurm cluster in two network namespaces, which ends with them; needs slurmctld and slurmd."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A training step as a user of each launcher writes it, with each node as one worker."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

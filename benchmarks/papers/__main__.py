@@ -4,8 +4,6 @@ Runs that the JSON file holds are not repeated, and one that was stopped goes on
 in a folder beside the file.
 """
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """What is compared: the methods of each paper, and the tasks at the size that two cores allow."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial

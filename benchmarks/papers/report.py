@@ -1,7 +1,5 @@
 """The tables of the comparisons, and the picture of the consensus distance."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One training on simulated workers. For a seed, all methods get the same start and batches."""
 
-from __future__ import annotations
-
 import json
 import logging
 import time

@@ -1,7 +1,5 @@
 """The settings of each run. Most follow from other runs, which `make` looks up or trains."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import product
 from operator import itemgetter

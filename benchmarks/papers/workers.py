@@ -1,7 +1,5 @@
 """Simulated workers that can be saved: those of our methods, and of DDP."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

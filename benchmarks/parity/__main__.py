@@ -10,8 +10,6 @@ its own order, and the parameters may differ by rounding: by 1e-6 of the largest
 status is 1 where a method does worse.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass

@@ -6,8 +6,6 @@ Everything but the engine is fixed: digits, an MLP, the order of the images by r
 `stacked()` is the same training with all workers in one process.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable, Iterator
 from itertools import count, islice

@@ -3,8 +3,6 @@
 Runs that the JSON file holds are not repeated, so a measurement can be stopped and resumed.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator, Sequence
 

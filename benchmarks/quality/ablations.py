@@ -3,8 +3,6 @@
 Each tuned constant of `consensus_opt/methods/tuning.py` has one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial

@@ -3,8 +3,6 @@
 Texts come with Python, so losses differ a little between its versions.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import sysconfig

@@ -1,7 +1,5 @@
 """Models so small that dozens of workers train them in seconds."""
 
-from __future__ import annotations
-
 from torch import Tensor, nn, randn
 from torch.nn.functional import embedding
 

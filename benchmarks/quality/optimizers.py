@@ -4,8 +4,6 @@ A norm or a matrix product must not reach across workers. The three that the ben
 treat all workers in one operation; `InTurn` serves any other one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

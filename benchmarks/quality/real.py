@@ -1,7 +1,5 @@
 """A run on real gloo ranks, each in a network namespace of its own."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 

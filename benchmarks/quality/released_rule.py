@@ -5,8 +5,6 @@ runs it as the joint ablation of those constants. It lacks that release's blocki
 which were damped and gave the parts of the model different numbers of bits.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager

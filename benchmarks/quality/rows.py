@@ -1,7 +1,5 @@
 """Which runs the benchmark consists of, and which of them a file lacks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """One run: a task, a number of workers, a method and a seed give a loss, bytes and warnings."""
 
-from __future__ import annotations
-
 import logging
 import math
 import re

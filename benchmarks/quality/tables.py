@@ -1,7 +1,5 @@
 """The tables of all trainings. docs/results.md shows the first one."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from statistics import fmean

@@ -1,7 +1,5 @@
 """The trainings by their names. Outside of `UNTUNED`, each has a learning rate that suits DDP."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What a training consists of, and its loop: for stacked workers, for a real rank, and for DDP."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterator, Sequence

@@ -7,8 +7,6 @@ Hugging Face Hub, and torchft for the far links. All of them take many hours on 
 jobs need idle ones.
 """
 
-from __future__ import annotations
-
 import sys
 from argparse import Namespace
 from collections.abc import Sequence

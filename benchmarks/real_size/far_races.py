@@ -1,7 +1,5 @@
 """The races behind far links. Their settings and their bandwidths follow from stored runs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import chain

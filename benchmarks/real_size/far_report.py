@@ -1,7 +1,5 @@
 """The tables and the picture of the races behind far links. A table without runs is left out."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from functools import partial

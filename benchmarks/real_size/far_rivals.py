@@ -1,7 +1,5 @@
 """The contenders behind far links, and the trials that tune the rivals with equal effort."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from itertools import product

@@ -1,7 +1,5 @@
 """One training job between network namespaces: its commands, and its result."""
 
-from __future__ import annotations
-
 import json
 import math
 import os
@@ -258,7 +256,7 @@ def run_in_turns(jobs: Sequence[Job], cache: Path) -> list[store.Run]:
             for job, folder in zip(jobs, folders, strict=True)
         ]
         turns.take_turns(running)
-        return list(map(_result, jobs, folders, running))
+        return list(map(_result, jobs, folders, running, strict=True))
 
 
 @contextmanager

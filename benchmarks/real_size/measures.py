@@ -1,7 +1,5 @@
 """A contender's loss minus the baseline's, and its time to the baseline's final loss."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Hashable, Iterator, Sequence
 from itertools import product

@@ -1,7 +1,5 @@
 """Timed jobs of the tuned rivals and our methods, which take turns on the cores."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import chain

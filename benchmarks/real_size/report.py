@@ -1,7 +1,5 @@
 """All tables of the runs at real size. Those of the baseline's tuning and of DPPF are made here."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path

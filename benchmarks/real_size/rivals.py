@@ -1,7 +1,5 @@
 """The jobs that compare our methods with tuned rivals, on tasks that see each sample once."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass, replace

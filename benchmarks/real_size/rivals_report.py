@@ -1,7 +1,5 @@
 """The tables that compare our methods with tuned rivals near link 10."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from statistics import fmean

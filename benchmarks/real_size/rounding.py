@@ -4,8 +4,6 @@ Each class serves one parameter, keeps its residual, and takes gradients that ar
 order of the parameter's memory, as in DDP's buckets.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

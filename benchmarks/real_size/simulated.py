@@ -1,7 +1,5 @@
 """The training of `text.py` with all workers in one process, which gives the loss of many nodes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from functools import partial

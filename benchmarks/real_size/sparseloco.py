@@ -5,8 +5,6 @@ that buffer in 2 bits. All workers subtract the average of these messages from t
 and continue from there. The outer learning rate is 1, and there is no outer momentum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import numpy as np

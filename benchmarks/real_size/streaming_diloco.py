@@ -1,7 +1,5 @@
 """torchft's Streaming DiLoCo on a node of `network.cluster`. No other module needs torchft."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

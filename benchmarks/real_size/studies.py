@@ -1,7 +1,5 @@
 """The jobs of each part of the study. A part uses the runs of another where it can."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 

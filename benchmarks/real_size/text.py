@@ -1,7 +1,5 @@
 """The training from scratch: a GPT on the characters of Python's standard library."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Jobs take turns on the cores, so that all of them meet the same drift in the cores' speed."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Callable, Sequence

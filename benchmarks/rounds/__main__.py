@@ -15,8 +15,6 @@ share this one's loopback. Without that option, ``--only`` and ``--against``, th
 :mod:`benchmarks.rounds.cpu_time` follow.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import tempfile

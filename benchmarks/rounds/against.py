@@ -5,8 +5,6 @@ the parameters, and so their place in memory, unless the method is streamed: it 
 one's steps for a script's writes. With quantized gradients each has a DDP of its own.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 import subprocess

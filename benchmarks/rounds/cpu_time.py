@@ -10,8 +10,6 @@ threads and the kernel, less that of the same step without any averaging. Open M
 waits, so its figures include the waiting.
 """
 
-from __future__ import annotations
-
 import logging
 import statistics
 import time

@@ -1,7 +1,5 @@
 """What one rank of `benchmarks.rounds` does: rounds of every kind, beside a bare all-reduce."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -6,8 +6,6 @@ Four ranks are two replicas, with DDP, `fully_shard` or ZeRO inside. They are co
 stacked workers that take the batches of two ranks each. The exit status is 1 where one does worse.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from benchmarks.common import report

@@ -4,8 +4,6 @@ A freed block goes at once to the next tensor of the stream that has allocated i
 that were given to ``record_stream`` hold it back, for the work that they have at that moment.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from typing import Any, NamedTuple
 from weakref import finalize

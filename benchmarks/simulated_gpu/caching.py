@@ -1,7 +1,5 @@
 """What the simulated GPU caches about an operation, because torch's fake tensors are slow."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import torch

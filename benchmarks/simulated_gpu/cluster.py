@@ -1,7 +1,5 @@
 """Training on the simulated GPU: links with latency, and NCCL's streams."""
 
-from __future__ import annotations
-
 import os
 import warnings
 from collections import Counter, deque

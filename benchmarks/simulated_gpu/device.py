@@ -9,8 +9,6 @@ between kernels is not simulated.
 process.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 import threading

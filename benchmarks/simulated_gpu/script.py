@@ -4,8 +4,6 @@ Simulated tensors have no values, and the other workers only echo this one. So t
 decisions read from values are invented here: the workers' distance, and how their data differ.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The streams, events and graphs of the simulated GPU, with CUDA's rules for a capture."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

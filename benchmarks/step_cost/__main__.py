@@ -5,8 +5,6 @@
 The host's time is measured on this CPU, so run it on an idle one. All else is simulated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import product
 

@@ -4,8 +4,6 @@ The package runs as on a GPU, but its fused kernels are not launched and its mes
 The tensors are so small that the other operations cost little more than their calls.
 """
 
-from __future__ import annotations
-
 import math
 import time
 import warnings

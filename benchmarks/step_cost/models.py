@@ -1,7 +1,5 @@
 """The trainings whose steps are simulated here, and timed on GPUs by `benchmarks.gpu.hidden`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """`controlled_streaming()` with a fixed size of its messages, so that a step can be timed."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Steps of the package and of each launcher's all-reduce, as one rank on the simulated GPU."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

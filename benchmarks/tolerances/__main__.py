@@ -3,8 +3,6 @@
 Runs that the JSON file holds are not repeated, so a measurement can be stopped and resumed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import product
 

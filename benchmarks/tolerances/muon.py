@@ -1,7 +1,5 @@
 """Muon for the GPT's hidden matrices and AdamW for the rest, as one optimizer."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """What each ``tolerance`` of ``controlled_streaming()`` sent and cost in the kept runs."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """Trainings on real ranks, and the measured cost of a tolerance. DDP's runs have no tolerance."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import product
 from pathlib import Path

@@ -4,8 +4,6 @@
 gives the training loop a `Worker` with the transport to the others.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 from collections.abc import Iterator, Sequence

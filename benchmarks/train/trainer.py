@@ -1,7 +1,5 @@
 """The trainer of real ranks: `distribute` is all that differs between engines and methods."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from typing import Any

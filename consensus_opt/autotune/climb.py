@@ -12,8 +12,6 @@ A rung that has not been tried counts with its bound. So it is tried if it may b
 then on it counts with what it has achieved.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from enum import Enum

@@ -4,8 +4,6 @@ Which rungs there are follows from the losses in our benchmarks (docs/results.md
 only arithmetic is known here: the bytes of a step, divided by the bandwidth.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What the optimizers that train side by side have in common: their times, and one choice."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

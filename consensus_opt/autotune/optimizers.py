@@ -1,7 +1,5 @@
 """Tells for which optimizers and numbers of workers local steps have kept DDP's loss."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Any, NamedTuple

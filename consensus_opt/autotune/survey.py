@@ -3,8 +3,6 @@
 All functions here are collective, and return the same on all ranks (contract C3).
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

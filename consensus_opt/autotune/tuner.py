@@ -4,8 +4,6 @@ All ranks have to stop for a survey in the same step. A rank whose own steps cal
 it in its next header: that of the backward pass, or that of a round.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

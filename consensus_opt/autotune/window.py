@@ -1,7 +1,5 @@
 """Sums up the times of a rank's own steps since the last survey. No other rank knows of them."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable

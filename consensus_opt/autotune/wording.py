@@ -1,7 +1,5 @@
 """The line in which ``auto()`` says what it has measured, and what follows from that."""
 
-from __future__ import annotations
-
 import math
 
 from quantiphy import Quantity

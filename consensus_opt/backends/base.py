@@ -1,7 +1,5 @@
 """What the transports over torch.distributed, Horovod and MPI share."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any

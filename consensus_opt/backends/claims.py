@@ -1,14 +1,9 @@
 """Decides between the gradient routes of several optimizers that share a model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import Generic, TypeVar
-
-Value = TypeVar("Value")
 
 
-class Claims(Generic[Value]):
+class Claims[Value]:
     """For a model with several optimizers: whose parameters need averaging across workers.
 
     The newest claim averages all gradients of the model, for as long as any parameter has one. A

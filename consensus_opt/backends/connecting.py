@@ -4,20 +4,16 @@ Ranks that connect wait for each other in a store, which cannot tell that one of
 connections that they have already can.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from enum import IntEnum
-from typing import TypeVar
 
 from consensus_opt.backends import threads
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.errors import PeerError
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
-Result = TypeVar("Result")
 _POLL_SECONDS = 0.5
 _GRACE_SECONDS = 60.0
 """A connection has a timeout of its own, which fails only if the store is stopped."""
@@ -31,7 +27,9 @@ class _State(IntEnum):
     CONNECTED = 2
 
 
-def connect_beside(transports: Sequence[BackendTransport], connect: Callable[[], Result]) -> Result:
+def connect_beside[Result](
+    transports: Sequence[BackendTransport], connect: Callable[[], Result]
+) -> Result:
     """Call ``connect`` in another thread, while the ranks keep in touch; collective.
 
     Args:
@@ -56,7 +54,7 @@ def connect_beside(transports: Sequence[BackendTransport], connect: Callable[[],
     )
 
 
-def _state(outcome: Future[Result], deadline: float) -> _State:
+def _state[Result](outcome: Future[Result], deadline: float) -> _State:
     if not outcome.done():
         return _State.CONNECTING if time.monotonic() < deadline else _State.FAILED
     return _State.CONNECTED if outcome.exception() is None else _State.FAILED

@@ -4,10 +4,8 @@ DDP is found anywhere in the model: under ``torch.compile`` or PEFT, several tim
 or applied by ``replicate()``. ``ddp_watch.py`` finds one that is not in the model.
 """
 
-from __future__ import annotations
-
 import sys
-from typing import Any, TypeVar
+from typing import Any
 
 import torch.distributed as dist
 from torch import nn
@@ -21,8 +19,6 @@ from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.log import warn
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 
-Model = TypeVar("Model", bound=nn.Module)
-
 
 class WorkersOfDDP(HierarchicalTransport):
     """Workers whose ranks are to average their gradients through DDP, over ``group``."""
@@ -32,7 +28,9 @@ class WorkersOfDDP(HierarchicalTransport):
         self.group = group
 
 
-def local_gradients(model: Model, group: dist.ProcessGroup | None = None) -> Model:
+def local_gradients[Model: nn.Module](
+    model: Model, group: dist.ProcessGroup | None = None
+) -> Model:
     """Keep gradients and buffers local, on all ranks; return the same model.
 
     Args:

@@ -4,11 +4,9 @@ A reducer accepts a single hook, and never gives it up. So ours passes each buck
 that can be replaced. It is registered with the reducer alone, so a pickled DDP does not name it.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
-from typing import Any, TypeAlias
+from typing import Any
 from weakref import WeakKeyDictionary, ref
 
 import torch
@@ -22,7 +20,7 @@ from consensus_opt.backends import process_groups
 from consensus_opt.backends.claims import Claims
 from consensus_opt.backends.gradients.autograd import is_in_backward
 
-Average: TypeAlias = Callable[[Any], Any]
+type Average = Callable[[Any], Any]
 """Starts to average a bucket, and returns its future."""
 
 HOOKS: WeakKeyDictionary[Any, DDPHook] = WeakKeyDictionary()

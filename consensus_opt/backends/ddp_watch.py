@@ -11,8 +11,6 @@ Under ``quantized_gradients()`` the search never ends, because scripts make a ne
 layers. Such a DDP is reported in the step that follows its first forward pass.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """What ``transport=None`` means: the backend that runs in this process."""
 
-from __future__ import annotations
-
 import os
 from importlib import import_module
 from typing import NamedTuple, NoReturn, cast

@@ -1,7 +1,5 @@
 """Finds out which ranks did not answer, after a collective call has failed."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable

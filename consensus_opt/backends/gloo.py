@@ -1,7 +1,5 @@
 """A gloo group of our own, which exists beside torch's default group, or without one."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial

@@ -8,8 +8,6 @@ An alltoall of GPU tensors synchronises the default stream to allocate its outpu
 without NCCL copies results on that stream. Either would end the overlap, so both are staged here.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time
@@ -42,7 +40,7 @@ except ImportError as error:
     raise ImportError(
         "consensus_opt.integrations.horovod needs Horovod built for this torch, and it does not "
         "load; after torch is installed, write HOROVOD_WITH_PYTORCH=1 pip install "
-        "--no-build-isolation horovod==0.28.1 (with CXX=tools/cxx20 of our repository, because torch "
+        "--no-build-isolation horovod==0.28.1 (with CXX=tools/cxx20 of our repository, as torch "
         "needs C++20; `make engines` there does all of it)"
     ) from error
 

@@ -4,8 +4,6 @@ Each operation of Horovod waits for a cycle, which crosses the network several t
 advances the counter by which Horovod matches the script's unnamed collectives. Ours do neither.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 This module does not import Horovod, because ``consensus-opt run`` needs it during that import.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -8,8 +8,6 @@ That wakes it, and they send the port that identifies the transport of the round
 Under ``quantized_gradients()`` it adds zeros to the others' gradients, as with Horovod's optimizer.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Spares the link the tensors of ``hvd.broadcast_parameters`` that no rank lacks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import Tensor

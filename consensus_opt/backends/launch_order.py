@@ -4,8 +4,6 @@ A GPU that uses one NCCL communicator inside its worker and another between work
 without it. Under Horovod and MPI, rounds do not use NCCL beside a node's collectives.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections import Counter

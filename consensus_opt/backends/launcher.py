@@ -5,8 +5,6 @@ The innermost one counts. That is torchrun if mpirun starts one on each node, an
 in a container or a pod that has exported ``RANK``. Nothing here starts a backend.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

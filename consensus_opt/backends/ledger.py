@@ -1,7 +1,5 @@
 """Numbers the operations of our gloo groups, so that a watchdog can see who waits for whom."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -6,8 +6,6 @@ that machine, so that gloo, NCCL, Horovod and the stores fail as if a peer had c
 on those sockets themselves would also end a sender whose receiver is only late.
 """
 
-from __future__ import annotations
-
 import atexit
 import json
 import os

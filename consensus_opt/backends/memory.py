@@ -1,7 +1,5 @@
 """The memory that a node has, and that a rank has left for a method and for the common model."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Horovod negotiates every operation with all nodes, and MPI's collectives pass th
 These groups meet on the loopback interface, and exist beside torch's default group, or without one.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from datetime import timedelta

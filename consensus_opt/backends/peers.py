@@ -4,8 +4,6 @@ No backend can do that: each needs a matching call on the other rank, and ends w
 it down. So each rank listens on the job's interface, and answers those who know its secret.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import secrets

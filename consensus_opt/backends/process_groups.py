@@ -5,11 +5,8 @@ rendezvous in the store under that name. So ranks that have created different nu
 never find each other. Our names use a counter in the store, one for each set of ranks.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
-import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Initialises torch.distributed under any launcher."""
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import suppress

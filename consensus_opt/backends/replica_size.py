@@ -1,9 +1,7 @@
 """How ``replica_size`` divides the ranks of a job into workers, under every backend."""
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from consensus_opt.advice import advice
 from consensus_opt.backends.launcher import local_size
@@ -11,7 +9,7 @@ from consensus_opt.errors import integer
 from consensus_opt.transports import Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
-ReplicaSize: TypeAlias = int | Literal["node"] | None
+ReplicaSize = int | Literal["node"] | None
 
 
 def ranks_per_worker(given: object, world: int, spelling: str = "replica_size={}") -> int:

@@ -1,7 +1,5 @@
 """``replica_size`` under Horovod and MPI: the transport of a worker that has several ranks."""
 
-from __future__ import annotations
-
 from typing import Any, NoReturn
 
 from consensus_opt.backends.base import BackendTransport

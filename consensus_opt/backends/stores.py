@@ -1,7 +1,5 @@
 """Hosts a TCPStore on one address. Left to itself, torch listens on all interfaces."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterator, Sequence
@@ -12,7 +10,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import psutil
-import torch
 import torch.distributed as dist
 
 from consensus_opt.backends.base import BackendTransport

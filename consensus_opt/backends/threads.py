@@ -1,23 +1,18 @@
 """The threads that work beside training. None fails silently, or outlives what it serves."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
 
 import torch
 
 from consensus_opt.log import LOG
 
-Owner = TypeVar("Owner")
-Result = TypeVar("Result")
 _JOIN_SECONDS = 2.0
 
 
-def start(call: Callable[[], Result], name: str) -> Future[Result]:
+def start[Result](call: Callable[[], Result], name: str) -> Future[Result]:
     """Make a call in a daemon thread, because Python would wait at exit for that of an executor."""
     outcome = Future[Result]()
     uses_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
@@ -46,7 +41,7 @@ def call_within(seconds: float, call: Callable[[], None]) -> bool:
     return not thread.is_alive()
 
 
-def repeat(action: Callable[[Owner], None], owner: Owner, seconds: float, name: str) -> None:
+def repeat[Owner](action: Callable[[Owner], None], owner: Owner, seconds: float, name: str) -> None:
     """Call ``action(owner)`` at this interval, until the owner is freed or the process exits.
 
     The first exception is logged, and none ends the thread.

@@ -5,8 +5,6 @@ with the user's, and so that it can close the group after a failure. Every waiti
 at once, and a liveness check through the store finds the ranks that did not answer.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import weakref

@@ -3,8 +3,6 @@
 Each backend counts where it starts an operation, so no message depends on its sender to be counted.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Iterable

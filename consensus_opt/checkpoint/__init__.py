@@ -16,8 +16,6 @@ Note:
     file for its residuals, and each disk has one ``optimizer.pt``.
 """
 
-from __future__ import annotations
-
 import copy
 import os
 import re

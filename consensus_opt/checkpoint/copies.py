@@ -4,8 +4,6 @@ A mount may refuse to rename, to link, or to change a mode or a group. Each of t
 what remains in the end is a plain copy.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

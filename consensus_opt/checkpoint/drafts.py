@@ -10,8 +10,6 @@ A file's draft is renamed into place where the mount allows that. A folder is ne
 the files of its draft, and so keeps all else. Nothing here sends a message.
 """
 
-from __future__ import annotations
-
 import fcntl
 import re
 import secrets
@@ -187,7 +185,7 @@ def _pointer(home: Path, name: str) -> Path:
 def _current_mark(home: Path, name: str) -> int:
     try:
         return int(_pointer(home, name).read_text().partition(" ")[0])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

@@ -1,7 +1,5 @@
 """Writes single files as a whole, and reads them: that runs no code, and names a damaged one."""
 
-from __future__ import annotations
-
 import io
 import os
 import zipfile
@@ -79,7 +77,7 @@ def naming(path: Path) -> Iterator[None]:
     """Report an error of the block, which parses a file, as damage to that file."""
     try:
         yield
-    except (FileNotFoundError, PermissionError, MemoryError):
+    except FileNotFoundError, PermissionError, MemoryError:
         raise
     except Exception as error:
         raise RuntimeError(

@@ -4,8 +4,6 @@ The ranks may share one disk or have several. On each disk, one of them does wha
 once. It is the one whose lock has the first name there.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

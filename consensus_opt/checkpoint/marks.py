@@ -4,8 +4,6 @@ It is an attribute of the saved dict, as torch's versions of modules are. So the
 that other programs expect, and a program that saves the loaded entries again does not pass it on.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import OrderedDict
 from collections.abc import Mapping

@@ -4,13 +4,11 @@ A tensor that does not train and is bitwise identical on all workers is saved on
 workers' files its hash replaces it. Everything else is written, regardless of ``requires_grad``.
 """
 
-from __future__ import annotations
-
 import copy
 import hashlib
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterable, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -20,7 +18,7 @@ from consensus_opt.rounds.parameters import WRAPPERS
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.transport import Transport
 
-State: TypeAlias = dict[str, Any]
+type State = dict[str, Any]
 _OMITTED = "frozen tensor, saved once for all workers: "
 _SMALL = 1024
 """Bytes up to which omitting a tensor is not worth it."""

@@ -1,7 +1,5 @@
 """What ``plan`` prints: a bound on each method's step, one recommendation, and its code."""
 
-from __future__ import annotations
-
 import json
 import math
 import shlex

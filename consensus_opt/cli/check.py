@@ -1,7 +1,5 @@
 """``check``: a launched job lists its nodes, finds misconfigurations and measures the link."""
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The cluster that ``plan`` is told of, or that ``check`` has measured."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from consensus_opt.autotune.ladder import Link

@@ -1,7 +1,5 @@
 """The commands ``check`` and ``plan``: one measures a cluster, the other says what suits it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

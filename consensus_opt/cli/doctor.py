@@ -4,8 +4,6 @@ Importing a backend can write to the terminal or hang, so each one is imported i
 with a timeout.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """How ``check`` measures the link between nodes: with all ranks, in one flow, and after a pause."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 A usage error is reported in one line, with exit status 2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import chain
 

@@ -1,7 +1,5 @@
 """The settings of TCP and NCCL that matter on a long link, and which of them would help."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -3,16 +3,12 @@
 Ambiguous input is refused: a factor of 8 or of 1000 in a plan is easy to miss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from quantiphy import InvalidNumber, Quantity
-
-Command = TypeVar("Command", bound=Callable[..., Any])
 
 _BYTES = dict.fromkeys(("bit", "bit/s", "b/s", "bps"), 1 / 8) | {"B": 1.0, "B/s": 1.0}
 _SECONDS = {"": 1.0, "s": 1.0}
@@ -35,7 +31,9 @@ def duration(text: str) -> float:
     return _read(text, _SECONDS, "50us or 0.25", least=1e-12)
 
 
-def option(name: str, read: Callable[[str], object], **more: Any) -> Callable[[Command], Command]:
+def option[Command: Callable[..., Any]](
+    name: str, read: Callable[[str], object], **more: Any
+) -> Callable[[Command], Command]:
     """Declare an option that ``read`` converts; unlike click's ``type=``, this keeps its error."""
 
     def convert(_context: click.Context, _option: click.Parameter, text: str | None) -> object:

@@ -1,7 +1,5 @@
 """The command ``verify``."""
 
-from __future__ import annotations
-
 import click
 
 from consensus_opt.cli import units

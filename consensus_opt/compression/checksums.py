@@ -1,7 +1,5 @@
 """A 64-bit checksum of a tensor's values, in a CPU kernel or in plain operations."""
 
-from __future__ import annotations
-
 import os
 from functools import cache
 from pathlib import Path

@@ -4,8 +4,6 @@ They use neither Python's API nor torch's, and ctypes releases the GIL while the
 name holds the hash of its source, so one that was built from another version is never loaded.
 """
 
-from __future__ import annotations
-
 import ctypes
 import hashlib
 from functools import cache

@@ -21,8 +21,6 @@ Users call ``ConsensusOptimizer.steps`` and nothing of this package. From the to
 The nodes never unpickle what they receive, and they reject malformed data. Nothing is encrypted.
 """
 
-from __future__ import annotations
-
 from consensus_opt.elastic.store import configured_address
 from consensus_opt.methods import Method
 from consensus_opt.rounds.parameters import Inventory

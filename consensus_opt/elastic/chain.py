@@ -4,8 +4,6 @@ Each newcomer passes a bucket on to the next one while it receives the following
 bytes cross each node's link once, and several newcomers take hardly longer than one.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator

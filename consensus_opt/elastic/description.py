@@ -4,8 +4,6 @@ Nothing here may change during training, or a node that has loaded a checkpoint 
 fresh one.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The state of training that a newcomer needs, as JSON data and tensors, and never a pickle."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager

@@ -10,8 +10,6 @@ A node that fails the check between ranks leaves the job, and the others recover
 The first rank of a node decides for all its ranks, so that they never diverge.
 """
 
-from __future__ import annotations
-
 import atexit
 import json
 import os
@@ -96,7 +94,7 @@ class Job:
         self._enter(2 * self.progress.commits + (1 if only_launches else 2))
         try:
             call()
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             self._close()  # before the caller rolls back tensors that messages still write to
             raise
         except PeerError as error:  # after such an exit from the loop, the guard refuses calls

@@ -4,8 +4,6 @@ It takes the place of torch's ``TCPStore``, which admits everyone. The mutual HM
 framing are those of ``multiprocessing.connection``. Messages are JSON, and are not encrypted.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

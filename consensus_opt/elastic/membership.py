@@ -4,8 +4,6 @@ Without failures, training never waits for the store. No wall clocks are compare
 silent when *this* one has seen the same heartbeat for long enough.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

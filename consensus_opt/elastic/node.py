@@ -1,7 +1,5 @@
 """What an elastic job requires of each node."""
 
-from __future__ import annotations
-
 from typing import NoReturn
 
 import torch

@@ -4,8 +4,6 @@ Any node may propose the next roster, and the store's ``compare_set`` lets one p
 roster lists only nodes that have asked for it and will read the answer, so no member can miss one.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import Counter
 from typing import Literal, NamedTuple

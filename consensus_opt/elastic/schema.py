@@ -39,7 +39,7 @@ def parse(kind: Any, data: bytes, what: str = "the value") -> Any:
         first = error.errors()[0]
         place = "".join(f"[{index!r}]" for index in first["loc"])
         raise Malformed(what + place, first["input"], f"well formed ({first['msg']})") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise Malformed(what, data, "JSON") from None
     if hasattr(value, "check"):
         value.check()

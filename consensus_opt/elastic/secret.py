@@ -1,7 +1,5 @@
 """The secret that the store and the nodes of a job share. Only keys derived from it are used."""
 
-from __future__ import annotations
-
 import hmac
 import os
 import secrets

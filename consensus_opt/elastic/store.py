@@ -4,8 +4,6 @@ Its keys are ``release``, ``settings``, ``roster``, ``names`` (of the nodes whos
 ``record/NAME`` and ``description/FINGERPRINT``. Nodes fill a restarted store again.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -6,8 +6,6 @@ the rank that has it. A newcomer only holds these bytes until the members have c
 ranks all-gather one tensor at a time, which needs no other node.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math
@@ -248,7 +246,7 @@ def _check_outline(manifest: Manifest) -> None:
     try:
         state = handover.decode(manifest.outline, lambda number: stand_ins[str(number)])
         is_state = all(isinstance(state[name], kind) for name, kind in handover.PARTS.items())
-    except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
+    except ValueError, TypeError, LookupError, AttributeError, RecursionError:
         is_state = False
     expected = f"a state with {', '.join(handover.PARTS)}, whose tensors are all listed"
     schema.require(is_state, "the outline", manifest.outline, expected)

@@ -5,8 +5,6 @@ operation, so that a later vote proves its completion, and any thread can interr
 wait. The code for NCCL has not run on a GPU yet; ``make gpu`` checks it.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 import threading

@@ -4,16 +4,12 @@ A store's client waits for ever for a host that has lost power, and gloo waits u
 for the rest of a message whose sender died.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from consensus_opt.errors import PeerError
-
-Result = TypeVar("Result")
 
 
 class Interrupted(PeerError):
@@ -35,7 +31,7 @@ class Waiter:
         self.thread = threading.Thread(target=self._serve, name="consensus-opt waiter", daemon=True)
         self.thread.start()
 
-    def run(self, call: Callable[[], Result], seconds: float) -> Result:
+    def run[Result](self, call: Callable[[], Result], seconds: float) -> Result:
         """Return the call's result; raise ``Interrupted`` if it fails, is late, or is closed."""
         if not self.reason:
             self._calls.put(call)

@@ -5,8 +5,6 @@ any other collective call. A round in the background has only averaged copies, a
 Newcomers are admitted between two steps, so that they begin where the body of the loop begins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from pathlib import Path
@@ -21,7 +19,7 @@ from consensus_opt.errors import NotFiniteError, PeerError, RankMismatchError
 from consensus_opt.patching import patched
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.extensions import control_variates
-from consensus_opt.rounds.fixed_workers import FixedWorkers, Result, Undo
+from consensus_opt.rounds.fixed_workers import FixedWorkers, Undo
 from consensus_opt.rounds.monitoring import risks
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.rounds.state import Period
@@ -248,7 +246,7 @@ class ElasticWorkers(FixedWorkers):
 
     # ------------------------------------------------------------------ other collective calls
 
-    def atomically(self, call: Callable[[], Result], undo: Undo | None = None) -> Result:
+    def atomically[Result](self, call: Callable[[], Result], undo: Undo | None = None) -> Result:
         job = self._job
         rounds = self._rounds
         results: list[Result] = []

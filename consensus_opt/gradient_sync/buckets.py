@@ -5,13 +5,11 @@ pass waits for all buckets. Under Horovod and MPI the ranks negotiate, in the ``
 The ranks of FSDP and DeepSpeed run the same passes, so there the ``HookedAverager`` suffices.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -26,8 +24,8 @@ from consensus_opt.patching import WeakHook
 from consensus_opt.transports import Pending, Transport
 from consensus_opt.transports.tensors import local
 
-Named: TypeAlias = Mapping[str, Tensor]
-Shapes: TypeAlias = Mapping[str, torch.Size]
+type Named = Mapping[str, Tensor]
+type Shapes = Mapping[str, torch.Size]
 
 
 def divide(tensors: Named) -> Iterator[list[str]]:
@@ -56,7 +54,7 @@ def start_bucket(exchange: Exchange, gradients: Named, shapes: Shapes | None = N
 def _exchange(
     exchange: Exchange, names: Sequence[str], flat: Tensor, views: Sequence[Tensor]
 ) -> list[Pending]:
-    gradients = list(map(Gradient.of, names, views))
+    gradients = list(map(Gradient.of, names, views, strict=True))
     pending = exchange.start(flat, gradients)
     return [pending]
 

@@ -1,7 +1,5 @@
 """Connects an optimizer or a hook to the comparisons of identical workers in ``comparison.py``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Protocol

@@ -5,8 +5,6 @@ are added modulo 2^64. So any change of one word changes the sum. Changes of sev
 two flipped signs or two swapped values, cancel with a probability of about 2^-32 at most.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

@@ -16,8 +16,6 @@ to wait for the next regular check if it goes through ``.data``, takes the place
 concerns only an optimizer that we do not wrap.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,9 +1,6 @@
 """Hands the buckets of DistributedDataParallel to an exchange, from its communication hook."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from inspect import signature
 from typing import Any, NamedTuple
 from weakref import ref
 
@@ -30,11 +27,8 @@ def advice_on_buffers(found: Iterable[DDP]) -> str:
     """Say how to stop the blocking broadcast that DDP makes in each step, if it makes one."""
     if not any(each.broadcast_buffers and each.modules_buffers for each in found):
         return ""
-    name = "forward_sync_buffers"
-    if name not in signature(DDP).parameters:  # an older release of torch
-        name = "broadcast_buffers"
     how = advice(
-        f"write DDP(model, {name}=False)",
+        "write DDP(model, forward_sync_buffers=False)",
         "use the application's flag, such as Trainer's --ddp_broadcast_buffers False",
     )
     return (

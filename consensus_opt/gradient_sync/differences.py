@@ -4,11 +4,9 @@ A message is a row of integers. It has a checksum for each parameter if a check 
 ends with a header. The ranks of a worker merge their rows, so that only one crosses the link.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from statistics import mode
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,7 +14,7 @@ from numpy.typing import NDArray
 from consensus_opt.gradient_sync.checksums import ABSENT
 from consensus_opt.rounds.monitoring.run_log import Difference
 
-Rows: TypeAlias = NDArray[np.int64]
+type Rows = NDArray[np.int64]
 
 _MIXED = 1
 """Stands for the checksum of a parameter that differs between the ranks of one worker."""

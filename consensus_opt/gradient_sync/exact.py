@@ -5,8 +5,6 @@ ring, the result does not depend on the buckets, which DDP rebuilds after a resu
 the whole bucket, which takes the same bytes in one stage.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

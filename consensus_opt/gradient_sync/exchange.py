@@ -7,14 +7,12 @@ values as in a ring all-reduce. With 32 bits the nodes make an exact all-reduce 
 Related work: Markov et al., "CGX", Middleware 2022; Jia et al., "SDP4Bit", NeurIPS 2024.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
@@ -35,7 +33,7 @@ from consensus_opt.transports.transport import Done, Pending, SoloTransport, The
 
 FRUGAL_PASSES = 9
 """After so many passes in 2 bits, the 11 that DDP needs before a CUDA graph include usual ones."""
-Messages: TypeAlias = BucketMessages | ExactMessages
+type Messages = BucketMessages | ExactMessages
 _STAGES: WeakKeyDictionary[Transport, Stages] = WeakKeyDictionary()
 """The stages of each transport, which all exchanges on that transport share.
 

@@ -5,8 +5,6 @@ optimizer's state, the numbers in its groups, the schedulers and the loss scale.
 collective.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from itertools import chain

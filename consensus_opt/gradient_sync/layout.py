@@ -4,8 +4,6 @@ Each gradient is sharded separately. So its residual stays with the same rank wh
 change, as DDP's do after the first step, and the result does not depend on the buckets.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from itertools import chain

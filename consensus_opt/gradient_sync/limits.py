@@ -1,7 +1,5 @@
 """Rejects the jobs in which ``quantized_gradients()`` cannot work."""
 
-from __future__ import annotations
-
 import os
 
 from consensus_opt.advice import UNDER_PREFIX, advice

@@ -1,7 +1,5 @@
 """Encodes, sends, averages and decodes one bucket; ``stages.py`` runs these steps."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

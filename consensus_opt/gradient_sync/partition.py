@@ -5,8 +5,6 @@ its rows. So in a large job, a matrix is cut into a grid, whose cells have more 
 columns than contiguous runs would have. Any cut keeps the blocks whole, and so changes no number.
 """
 
-from __future__ import annotations
-
 import zlib
 from functools import cache
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Makes the record of each step from the counters of an exchange, for an optimizer or a hook."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """``quantized_gradients()`` for one gradient, in plain arithmetic, without messages or shards."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -4,8 +4,6 @@ A graph that was captured under local steps sends no gradient to other workers, 
 no Python. So if the job then changes to identical workers, ``step()`` has to send the gradients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

@@ -1,7 +1,5 @@
 """Error feedback: what quantization has dropped from each gradient, to be sent with the next."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -6,12 +6,10 @@ The two that send have a transport each, on which all ranks post their messages 
 With NCCL all stages are queued on a side stream instead.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -19,7 +17,7 @@ from torch import Tensor
 from consensus_opt.transports.point_to_point import AllToAll, PointToPoint
 from consensus_opt.transports.transport import Done, Pending, Then
 
-Result: TypeAlias = Any
+type Result = Any
 """What the work of a stage returns."""
 
 

@@ -8,8 +8,6 @@ them, as for a moving average. So all get rank 0's values at once, and each rank
 where the DDP leaves a parameter out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ The method changes how gradients cross the link, and nothing else. So it leaves 
 that the plain library leaves alone, and no step makes a collective call of its own.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

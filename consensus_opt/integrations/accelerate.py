@@ -6,8 +6,6 @@ DeepSpeed engine runs the method and saves the workers. Under FSDP2 it only swit
 of ``consensus-opt run``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial

@@ -6,11 +6,7 @@ is resharded, so that no stale all-gathered parameters remain. With ``quantized_
 averages the shards of the gradients instead (``fsdp_gradients.py``).
 """
 
-from __future__ import annotations
-
 import io
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +23,6 @@ from torch.distributed.checkpoint.state_dict import (
 )
 from torch.distributed.checkpoint.state_dict_loader import load as load_state
 from torch.distributed.checkpoint.state_dict_saver import save as save_state
-from torch.distributed.checkpoint.utils import _DistWrapper
 from torch.distributed.constants import default_pg_nccl_timeout, default_pg_timeout
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
@@ -41,7 +36,6 @@ from consensus_opt.integrations import replica_folders
 from consensus_opt.integrations.fsdp_gradients import FSDPRoute
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
-from consensus_opt.patching import patched
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.transports import SoloTransport, Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers

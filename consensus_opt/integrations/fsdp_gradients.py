@@ -6,8 +6,6 @@ accumulate-grad hooks when it has reduced its gradient. Buckets start there, and
 would overlap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref

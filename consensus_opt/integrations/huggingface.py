@@ -5,8 +5,6 @@ Evaluation, prediction and ``save_model`` use the mean model, which every worker
 plain Trainer whose DeepSpeed configuration has the block becomes this one (``autopatch/``).
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from functools import partial

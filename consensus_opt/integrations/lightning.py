@@ -3,8 +3,6 @@
 Validation and ``NAME.ckpt`` use the mean model, which every worker holds after ``fit()``.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 import os

@@ -1,7 +1,5 @@
 """The folders in which the replicas of a sharded model save, each with the mark of its save."""
 
-from __future__ import annotations
-
 import io
 import os
 import re

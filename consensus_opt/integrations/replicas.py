@@ -7,8 +7,6 @@ process group of one worker for it. So no DDP traffic leaves the worker, not eve
 A job that changes its method keeps its DDP, or its lack of one, because one route serves both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from numbers import Integral

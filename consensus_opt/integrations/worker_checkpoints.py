@@ -12,8 +12,6 @@ A file of another save counts as missing (``worker_marks.py``). Sharded replicas
 folder each (``replica_folders.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol

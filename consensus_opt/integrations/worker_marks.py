@@ -10,8 +10,6 @@ file records what they held:
   the trained weights, which the framework restores.
 """
 
-from __future__ import annotations
-
 import hashlib
 import pickle
 from collections.abc import Iterable

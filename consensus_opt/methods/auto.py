@@ -3,8 +3,6 @@
 So saved state, which names the method, has them too. ``autotune/`` makes the decisions.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from consensus_opt.errors import not_negative, positive

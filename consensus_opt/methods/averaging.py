@@ -4,13 +4,11 @@ Each average is a value that names the mixing matrices of a round; all of them a
 that every bucket is averaged by itself.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import count, repeat
-from typing import ClassVar, TypeAlias
+from typing import ClassVar
 
 import numpy as np
 from torch import Tensor
@@ -166,4 +164,4 @@ class MovingCentre(AllReduce):
             raise ValueError(text)
 
 
-Average: TypeAlias = AllReduce | Gossip
+Average = AllReduce | Gossip

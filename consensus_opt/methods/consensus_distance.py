@@ -10,8 +10,6 @@ Alon, Matias & Szegedy, "The Space Complexity of Approximating the Frequency Mom
 sketch).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ summary of the paper. The constants are unknown in practice, hence two practical
 or a multiple of the gradients' size.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ All parameters have one bit rate, and each worker takes its whole step. Fewer bi
 or a damped local step, would save bytes with SGD, but they can make a loss spike much larger.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

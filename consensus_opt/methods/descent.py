@@ -7,8 +7,6 @@ Noise alone leaves their cosine at 0. Its sign is Pflug's test of a step size (1
 Only directions count, because workers may clip their gradients, or scale their losses.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

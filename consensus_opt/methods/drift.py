@@ -9,8 +9,6 @@ estimated from sketches of a sample of the parameters.
 This unit is ours; DPPF's own radius is in units of the parameters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

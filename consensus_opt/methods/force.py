@@ -14,8 +14,6 @@ r is measured by a sketch, within 3 %; and if r is below rounding error the dire
 so there is no push.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -7,8 +7,6 @@ A round of b bytes is taken to last ``trips * round_trip + b / bandwidth``. What
 counts as a lower bandwidth, so a budget settles where the round itself fits behind a step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import median_low
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A method is a value made of independent components, and a recipe is a combination of them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, fields
 from typing import Any
 

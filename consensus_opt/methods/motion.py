@@ -12,8 +12,6 @@ unit of the default target. Momentum lengthens it, and tolerates gradients from 
 shrinks as workers are added.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

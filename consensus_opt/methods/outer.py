@@ -3,15 +3,13 @@
 Its pseudo-gradient is ``x_before - x_A``, the workers' mean change since the last round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 
-OuterOptimizer: TypeAlias = Callable[[list[Any]], torch.optim.Optimizer]
+OuterOptimizer = Callable[[list[Any]], torch.optim.Optimizer]
 
 
 @dataclass(frozen=True)

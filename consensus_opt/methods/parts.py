@@ -1,7 +1,5 @@
 """Which parameters a round averages: one part of them, in round-robin order."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

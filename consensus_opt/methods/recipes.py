@@ -1,14 +1,11 @@
 """The named recipes: each returns a :class:`Method` with the components of its paper."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
-from typing import Literal, TypeAlias, TypedDict
+from typing import Literal, TypeAlias, TypedDict, Unpack
 
 import networkx as nx
 import torch
-from typing import Unpack
 
 from consensus_opt.compression.parameters import LOW_RANK, ONE_BIT
 from consensus_opt.errors import integer, not_negative
@@ -34,7 +31,7 @@ from consensus_opt.methods.timing import Every, PostLocal, QuadraticSync
 from consensus_opt.topology.graphs import Topology, Undirected
 from consensus_opt.topology.lookup import topology as _resolve
 
-AnyTopology: TypeAlias = str | nx.Graph | Topology
+AnyTopology: TypeAlias = str | nx.Graph | Topology  # noqa: UP040 (validation reads its members)
 """A topology, its name, or a networkx graph over the ranks."""
 
 

@@ -4,8 +4,6 @@ A schedule is a pure function of the step count, the total number of steps and t
 rate. If the total is unknown, a schedule over training is constant at its ``value``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@
 ``target=`` (``steering_rules.py``), and the default (``default_rule.py``).
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Literal

@@ -4,8 +4,6 @@ A step that blocks repeats an exchange of one bit per parameter, as in Kong et a
 Control for Decentralized Deep Learning", ICML 2021. The rule for the level is our own.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """What the control of streamed rounds reads, remembers and decides."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from consensus_opt.methods.descent import Descent

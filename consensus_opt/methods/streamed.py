@@ -1,7 +1,5 @@
 """The settings that the recipes of streamed methods derive from their arguments."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from consensus_opt.methods import tuning

@@ -4,8 +4,6 @@ A timing is a pure function: from the step at which the last round ended to the 
 one. It gets no input that could differ between ranks (contract C3); the learning rate is rank 0's.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable

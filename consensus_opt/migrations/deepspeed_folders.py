@@ -4,8 +4,6 @@ Each ``DIR/replica_M`` had its own ``latest``. Releases up to 0.7.0 filled the s
 to the files in ``DIR/TAG``, and listed them in ``DIR/.replica_M.json``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path

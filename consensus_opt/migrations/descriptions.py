@@ -1,7 +1,5 @@
 """The descriptions of methods in format 16, which name each class with its module."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -4,8 +4,6 @@ They wrote ``.NAME.draft``, renamed it to ``.NAME.ready``, renamed ``NAME`` to `
 then gave the new folder its name. Under FSDP2 each replica did that, after replica 0.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Users call ``torch.load`` themselves. It imports ``consensus_opt`` before any mo
 calls :func:`install`. A class that users may have pickled gets a row here when it moves.
 """
 
-from __future__ import annotations
-
 import pkgutil
 import sys
 from functools import partial

@@ -1,7 +1,5 @@
 """Brings the records of earlier releases, as ``consensus-opt report`` has read them, up to date."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from numpy.typing import NDArray

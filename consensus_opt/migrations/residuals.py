@@ -7,8 +7,6 @@ a gradient, and move its residuals if all have loaded such a state. A rank that 
 outcome, so other jobs do not block. Residuals that are loaded later than that start at zero.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

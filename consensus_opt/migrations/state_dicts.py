@@ -9,12 +9,12 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from consensus_opt.methods import Method
 
-Saved: TypeAlias = dict[str, Any]
+type Saved = dict[str, Any]
 
 
 def _from_8(saved: Saved) -> Saved:

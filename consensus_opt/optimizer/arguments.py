@@ -1,7 +1,5 @@
 """Checks of the arguments of ``ConsensusOptimizer`` and of its calls."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Any

@@ -5,8 +5,6 @@ the gradient route of the old one. That sends no message, so a load can do it. W
 follows at once in ``set_method()``, and after a load in the next step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any

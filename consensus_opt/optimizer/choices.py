@@ -4,8 +4,6 @@
 lose accuracy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -94,7 +92,7 @@ class Choices:
     def _can_stream(self) -> bool:
         try:
             self._changes.checked_keeper(recipes.controlled_streaming())
-        except (TypeError, ValueError, RuntimeError):
+        except TypeError, ValueError, RuntimeError:
             return False
         return True
 

@@ -1,7 +1,5 @@
 """How a ConsensusOptimizer finds the other workers."""
 
-from __future__ import annotations
-
 from typing import Any
 from weakref import ref
 

@@ -4,8 +4,6 @@ Around the inner step it calls ``GradientSteps``, whose workers have averaged th
 backward pass, or ``Rounds``, which communicates when a round is due.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """How an inner optimizer steps under ``torch.amp.GradScaler`` (contract C4)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import cached_property, partial

@@ -1,7 +1,5 @@
 """The block of ``optimizer.join()``, in which workers may have different numbers of batches."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -5,8 +5,6 @@ is decided at the next step: a script may load other weights to evaluate them, a
 again, which must change nothing.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Means over the workers of a number, of outputs, and of squared distances; collective calls."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """Reads the length of training, and how far it has come, from learning-rate schedulers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler

@@ -1,7 +1,5 @@
 """Lets the optimizers of one job, as Muon and AdamW or those of a GAN, fall back in one step."""
 
-from __future__ import annotations
-
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.monitoring.risks import Risk
 from consensus_opt.rounds.side_by_side import SideBySide

@@ -3,8 +3,6 @@
 DDP's route refuses a DDP over some of the ranks, and ``rounds/context.py`` DTensors.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """How the state of rounds is stored in the state dict of an optimizer."""
 
-from __future__ import annotations
-
 import json
 from collections import OrderedDict
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ With ``by_time`` all workers still reach each round at the same clock: a straggl
 skipping steps. So methods, schedules and checkpoints need no special handling.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence

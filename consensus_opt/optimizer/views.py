@@ -1,7 +1,5 @@
 """The classes of ``optimizer.models`` and ``optimizer.workers``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -14,7 +12,6 @@ from consensus_opt.optimizer import state_dicts
 from consensus_opt.rounds.agreement.handshake import Agreement, Call
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.engine import Engine
-from consensus_opt.rounds.fixed_workers import Result
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring.monitor import Monitor
 from consensus_opt.rounds.state import State
@@ -95,7 +92,7 @@ class Workers:
     def is_left_out(self) -> bool:
         return self.keeper.workers.is_left_out
 
-    def atomically(self, call: Callable[[], Result]) -> Result:
+    def atomically[Result](self, call: Callable[[], Result]) -> Result:
         """Run collective calls that an elastic job repeats as a whole if a worker dies in them."""
         return self.keeper.workers.atomically(call)
 

@@ -3,8 +3,6 @@
 What the inner optimizer has is looked up each time, never copied (contract C5).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from typing import Any

@@ -3,8 +3,6 @@
 Identical workers need none. So the supervisor is made only when the job takes local steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """``consensus-opt run``. It imports nothing of the package, so that it can start without torch."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

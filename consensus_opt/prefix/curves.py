@@ -1,7 +1,5 @@
 """Gives our curves to the loggers of Trainer and Lightning, whenever they log a training step."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from consensus_opt.patching import wrap_after_import

@@ -4,8 +4,6 @@ That library takes replicas to be identical, and lets each write some of the ten
 exactly the keys that a new optimizer has, and these do not include the clock.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch.optim import Optimizer

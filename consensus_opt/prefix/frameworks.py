@@ -3,8 +3,6 @@
 They know the length of training, and bring all ranks to each evaluation and to the end of the loop.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable

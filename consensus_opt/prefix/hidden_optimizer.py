@@ -7,12 +7,10 @@ Step hooks cannot do this: a method changes settings for the update alone, and `
 not call ``step()`` on a rank that overflows, for which the other ranks wait in the round.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeAlias
+from typing import Any
 from weakref import ref
 
 import torch
@@ -81,7 +79,7 @@ def _sharing_groups(optimizer: Optimizer) -> Iterator[Optimizer]:
             yield each
 
 
-Adopter: TypeAlias = Callable[[Optimizer], HiddenOptimizer | None]
+type Adopter = Callable[[Optimizer], HiddenOptimizer | None]
 """Returns a hidden optimizer if it knows how these parameters are distributed; then collective."""
 
 

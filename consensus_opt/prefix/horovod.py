@@ -5,8 +5,6 @@ Horovod is imported, because a script may import them by name. The adapter impor
 imported only when the script creates an optimizer.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import partial, wraps

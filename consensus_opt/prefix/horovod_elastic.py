@@ -5,8 +5,6 @@ their guarantees and the state of their method. Horovod then hands on the weight
 and all ranks connect alike when they enter the script's function, with rank 0's method.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from typing import Any

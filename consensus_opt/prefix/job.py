@@ -1,7 +1,5 @@
 """What the patches of ``consensus-opt run`` share: the options, and a check of the ranks."""
 
-from __future__ import annotations
-
 import json
 import math
 import time

@@ -4,8 +4,6 @@ Every decision here rests on counts of steps, which are the same on all ranks. N
 optimizers are still alive, because each rank collects its garbage at other times.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import ExitStack
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Finds a script's model for ``consensus-opt run``, where a library has only its parameters."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterable
 from contextlib import suppress

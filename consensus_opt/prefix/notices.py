@@ -1,7 +1,5 @@
 """How ``consensus-opt run`` tells the user what it does, and why a rank is waiting."""
 
-from __future__ import annotations
-
 import logging
 import time
 from functools import cache, partial

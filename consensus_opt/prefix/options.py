@@ -3,8 +3,6 @@
 The text of ``--method`` is parsed and never evaluated.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ Each library has its own module, and ``job.py`` holds what they share. A method 
 script sets up itself takes precedence. If the command has no effect, one line says why.
 """
 
-from __future__ import annotations
-
 from functools import cache, partial
 from typing import Any
 

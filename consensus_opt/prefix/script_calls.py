@@ -3,8 +3,6 @@
 A script that reduces its loss in each step waits for a slow machine there, and not in our rounds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from inspect import Signature, signature

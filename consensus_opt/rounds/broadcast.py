@@ -1,7 +1,5 @@
 """The meanings of the argument ``broadcast``."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 

@@ -1,16 +1,14 @@
 """Buffers of the model's size: a method's state for each parameter, and scratch space."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from consensus_opt.transports.buckets import Buckets
 
-Values: TypeAlias = dict[int, Any]
+type Values = dict[int, Any]
 """Per-parameter values, by the ``id`` of the parameter."""
 
 

@@ -4,8 +4,6 @@ One-bit streaming has its reference copy. Any other method that averages over al
 the mean that its rounds compute anyway. Gossip has neither.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple

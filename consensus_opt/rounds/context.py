@@ -1,7 +1,5 @@
 """The configuration of rounds, which is not checkpointed: method, tensors and transports."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property

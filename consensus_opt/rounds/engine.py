@@ -4,8 +4,6 @@ An :class:`Engine` provides the tensors, the learning rate and the gradient norm
 when a round has changed the parameters. An adapter subclasses it for its framework.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Names a worker with NaN or infinity before it corrupts the others (contract C12)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -1,16 +1,13 @@
 """How ``Rounds`` runs collective calls: directly, unless workers come and go (contract C16)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.transports.transport import Transport
 
-Result = TypeVar("Result")
 Undo = Callable[[], Callable[[], object]]
 """Is called before a collective call, and returns what takes that call back."""
 
@@ -50,7 +47,7 @@ class FixedWorkers:
         """Return the block in which a committed round is written to the parameters."""
         return nullcontext()
 
-    def atomically(self, call: Callable[[], Result], undo: Undo | None = None) -> Result:
+    def atomically[Result](self, call: Callable[[], Result], undo: Undo | None = None) -> Result:
         """Run another collective call; an elastic job undoes and repeats it after a failure."""
         return call()
 

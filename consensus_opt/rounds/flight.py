@@ -4,8 +4,6 @@ Three values tell it how: ``plan.part`` which elements, ``plan.compressors`` how
 and a ``WriteBack`` how the result reaches the parameters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain, count

@@ -5,8 +5,6 @@ out of memory) leaves messages in flight that a later call would receive as its 
 from a second thread or a signal handler.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ It is also the interface through which an optimizer calls either family.
 # The empty methods are optional for subclasses.
 # ruff: noqa: B027
 
-from __future__ import annotations
-
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Iterator

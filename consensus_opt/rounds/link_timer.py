@@ -4,8 +4,6 @@ Messages that a thread waits for are timed by that thread. Those that NCCL queue
 timed by events, which the thread of the next round reads, so the host never waits for the GPU.
 """
 
-from __future__ import annotations
-
 from time import perf_counter
 from typing import Any
 

@@ -8,14 +8,12 @@ it has caught up. One that has trained on cannot go back, and answers with its l
 Only the first rank of a worker sends and fetches weights, and its other ranks get them from it.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from itertools import chain
 from multiprocessing.util import Finalize

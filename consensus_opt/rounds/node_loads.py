@@ -6,8 +6,6 @@ next collective call. Otherwise the rank takes it back there, and new weights ar
 other. Its inner optimizer keeps what was loaded, as under DistributedDataParallel.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -9,21 +9,18 @@ step after another one was made. So a discarded optimizer owns no parameters, wh
 been garbage-collected.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from operator import is_
-from typing import TypeAlias
 from weakref import WeakSet
 
 from torch import Tensor, nn
 
 from consensus_opt.rounds.engine import Engine
 
-Named: TypeAlias = dict[str, Tensor]
+type Named = dict[str, Tensor]
 
 WRAPPERS = ("module", "_orig_mod", "_checkpoint_wrapped_module")
 """What DistributedDataParallel, torch.compile and activation checkpointing add to names."""
@@ -91,13 +88,13 @@ class Inventory(Announcer):
         self.is_named = False
         self._held: list[Tensor] = []
         self._local: dict[int, Tensor] = {}
-        self._shared = Named()
+        self._shared: Named = {}
         self.announce()
 
     def shared(self) -> Named:
         """Return the optimizer's parameters that are not private, in its order (contract C5)."""
         held = self.engine.parameters()
-        if len(held) != len(self._held) or not all(map(is_, held, self._held)):
+        if len(held) != len(self._held) or not all(map(is_, held, self._held, strict=True)):
             self._held, self._shared, self.is_announced = held, self.named(held), False
             position = {id(p): i for i, p in enumerate(held)}
             self.positions = {name: position[id(p)] for name, p in self._shared.items()}
@@ -125,7 +122,8 @@ class Inventory(Announcer):
     def named(self, tensors: Iterable[Tensor], private: bool = False) -> Named:
         """Return tensors by name, ``private`` ones only if asked; unnamed ones get numbers."""
         names, ignored = self._names(), self._private()
-        found, nameless, omits_private = Named(), 0, self.has_private and not private
+        found: Named = {}
+        nameless, omits_private = 0, self.has_private and not private
         for key, tensor in {id(tensor): tensor for tensor in tensors}.items():
             if omits_private and (key in ignored or self.engine.is_private(tensor)):
                 continue

@@ -4,8 +4,6 @@ Each decision is a function of the clock, the method and numbers that are bitwis
 ranks (contract C3); planning may gather such numbers.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

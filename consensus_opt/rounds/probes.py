@@ -1,7 +1,5 @@
 """The values that each step searches for NaN (``finite.py``) and for writes (``writes.py``)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import accumulate
 

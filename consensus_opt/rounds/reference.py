@@ -47,8 +47,8 @@ def streaming(
 
 def controlled_streaming(
     x: Tensor,
-    messages: "Messages",
-    control: "Control",
+    messages: Messages,
+    control: Control,
     update: Callable[[Tensor, Tensor, float, float], Tensor],
     rates: Sequence[float],
     delay: int,
@@ -145,7 +145,7 @@ class Control:
 class DefaultControl(Control):
     """That of ``controlled_streaming()``, for an adaptive optimizer or for SGD."""
 
-    def __init__(self, messages: "Messages", normalizes: bool, tolerance: float = 1.0) -> None:
+    def __init__(self, messages: Messages, normalizes: bool, tolerance: float = 1.0) -> None:
         super().__init__(tolerance)
         self.messages = messages
         self.normalizes = normalizes

@@ -11,8 +11,6 @@ step, so it stays in flight, except that ``synchronize()`` discards it. ``set_me
 applies either kind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial

@@ -1,11 +1,7 @@
 """Counts the steps of a job that has several optimizers, as Muon and AdamW or those of a GAN."""
 
-from __future__ import annotations
-
 import threading
-from typing import Any
-
-from typing import Self
+from typing import Any, Self
 
 _LATEST = threading.local()
 

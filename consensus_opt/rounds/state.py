@@ -4,10 +4,8 @@ It is immutable. ``Rounds`` and its ``Checks`` replace it; other code returns ``
 Only model-sized tensors (``buffers``, ``compressors``, ``outer``) change in place.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -18,7 +16,7 @@ from consensus_opt.methods.steering_state import SteeringState
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.streaming.writes import Writes
 
-Changes: TypeAlias = dict[str, Any]
+type Changes = dict[str, Any]
 """New values for fields of the state."""
 NO_STEPS = torch.zeros(2, dtype=torch.float64, device="cpu")
 """An empty accumulator: (sum, number of steps)."""

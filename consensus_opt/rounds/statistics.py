@@ -5,8 +5,6 @@ Gradients are measured as ``step()`` finds them: clipped, if the user clips, and
 decay. These choices are ours, not the paper's.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

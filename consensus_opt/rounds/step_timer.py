@@ -8,8 +8,6 @@ some steps are *exposed*: they do not overlap their messages with the script's w
 waiting happens here. See ``Keeper.expose``.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -4,8 +4,6 @@ Those of streamed rounds are in ``streaming/write_back.py``. ``AddChange`` and `
 have different rounding errors, and cannot be merged: resumed runs have to be bitwise identical.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple

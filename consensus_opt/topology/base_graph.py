@@ -9,8 +9,6 @@ A phase is a tuple of links (i, j, w): i and j weigh each other with w, and each
 left of 1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import chain, combinations, zip_longest

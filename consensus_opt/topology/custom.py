@@ -3,8 +3,6 @@
 Both are validated at construction: otherwise a mistake shows only as a model that does not learn.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

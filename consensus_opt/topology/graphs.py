@@ -4,8 +4,6 @@ A topology is a value that turns (number of workers, phase) into one doubly stoc
 ``repr`` writes it out in full, so that ranks can compare theirs.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Look up a topology by the name that a command line or a configuration gives."""
 
-from __future__ import annotations
-
 import re
 
 import networkx as nx

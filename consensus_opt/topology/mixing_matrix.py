@@ -3,8 +3,6 @@
 A rank's sends and receives are derived from one matrix, so every send has a matching receive.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np
@@ -76,8 +74,9 @@ class MixingMatrix:
         """Second largest modulus of an eigenvalue (1 - spectral gap); O(n^3), for n <= 8,192."""
         check_spectrum_size(self, "read lambda_2 of a smaller graph, or pass a named topology")
         centred = self.weights - 1.0 / self.n
-        solver = np.linalg.eigvalsh if np.array_equal(centred, centred.T) else np.linalg.eigvals
-        return min(float(np.abs(solver(centred)).max()), 1.0)
+        is_symmetric = np.array_equal(centred, centred.T)
+        values = np.linalg.eigvalsh(centred) if is_symmetric else np.linalg.eigvals(centred)
+        return min(float(np.abs(values).max()), 1.0)
 
 
 def check_spectrum_size(mixing: MixingMatrix, advice: str) -> None:

@@ -17,8 +17,6 @@ exact once q reaches the number of distinct eigenvalues. (The choice of P is our
 is classical.)
 """
 
-from __future__ import annotations
-
 from functools import lru_cache, reduce
 
 import numpy as np

@@ -5,8 +5,6 @@ ones are copied into a bucket, and back when it has arrived. The buckets follow 
 shapes and dtypes alone, so that they are identical on all ranks.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import lru_cache
@@ -77,7 +75,9 @@ class Buckets:
 
     def is_current(self, tensors: Sequence[Tensor]) -> bool:
         """Tell whether these are the same tensors, at the same addresses."""
-        are_same = len(tensors) == len(self.tensors) and all(map(is_, tensors, self.tensors))
+        are_same = len(tensors) == len(self.tensors) and all(
+            map(is_, tensors, self.tensors, strict=True)
+        )
         return are_same and addresses(tensors) == self._pointers
 
     def has_layout_of(self, other: Buckets) -> bool:

@@ -5,8 +5,6 @@ rank counts its collective calls in a word of shared memory, which takes no mess
 that asks reads the words of the others, and waits until they have entered the same call.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import tempfile

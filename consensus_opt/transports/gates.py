@@ -4,8 +4,6 @@ None stands for an open gate. Ranks that hold the same weights have to use the s
 on it where it lies, so that the host does not wait for a GPU.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import torch

@@ -5,8 +5,6 @@ of the g ranks exchanges one g-th of the vector with the ranks of the same local
 all-gather inside the node completes it.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import NoReturn
 

@@ -1,7 +1,5 @@
 """Buckets pass through a transport a few at a time, in the foreground or in the background."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

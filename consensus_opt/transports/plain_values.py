@@ -3,8 +3,6 @@
 The ``*_object`` collectives of torch and Horovod unpickle whatever arrives. Use these instead.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 from collections.abc import Callable

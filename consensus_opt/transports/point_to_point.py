@@ -6,8 +6,6 @@ Products and sums are separate operations, never a fused multiply-add, so that e
 the result is bitwise identical however tensors are split into buckets.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Local work that succeeds on all ranks or raises on all; and small all-gathers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """All workers in one process: the transport of simulations and of tests."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The memory layout of tensors, and whether they can be averaged."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any

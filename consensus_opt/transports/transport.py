@@ -8,8 +8,6 @@ A backend implements four operations: mean, exchange, broadcast, gather. Backend
 point-to-point messages inherit the exchange from :class:`~consensus_opt.transports.PointToPoint`.
 """
 
-from __future__ import annotations
-
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 What it chooses on the real link depends on the clock. So the other checks give it a link.
 """
 
-from __future__ import annotations
-
 import torch
 
 from consensus_opt import Method, auto

@@ -5,8 +5,6 @@ see the same bits, close to the workers' mean, and export what they evaluate. Lo
 change the training.
 """
 
-from __future__ import annotations
-
 import gc
 from typing import NamedTuple
 

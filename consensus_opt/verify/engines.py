@@ -1,10 +1,8 @@
 """Trains the model as a script does under DDP, FSDP2, MPI and Horovod; all calls are collective."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -52,7 +50,7 @@ class Trained(NamedTuple):
     fault: str = ""
 
 
-Trainer: TypeAlias = Callable[[VerifyJob, Task], Trained]
+type Trainer = Callable[[VerifyJob, Task], Trained]
 
 
 def ddp(job: VerifyJob, task: Task) -> Trained:

@@ -4,8 +4,6 @@ All ranks must have bitwise identical weights after every step. So each rank com
 of only some layers, and the cost of that hardly grows with the size of the job.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """The ranks that ``verify`` runs on: their devices, their workers, and the engines they have."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -3,8 +3,6 @@
 The simulation shares its formulas with a real job, so only the reference finds a fault in those.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace

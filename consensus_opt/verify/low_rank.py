@@ -4,8 +4,6 @@ Their projections are matrix products, whose last bits differ between devices, a
 changes all later bases. So only the arithmetic that moves the reference copy is compared bitwise.
 """
 
-from __future__ import annotations
-
 import warnings
 
 import numpy as np

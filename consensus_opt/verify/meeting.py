@@ -4,8 +4,6 @@ Backends wait for a peer inside calls that Python cannot interrupt, some with no
 timer prints the message and ends the process.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import socket

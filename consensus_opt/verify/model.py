@@ -7,8 +7,6 @@ depends on TF32 or on a nondeterministic kernel. Any rank can compute the gradie
 Nothing here makes the host wait for a GPU before the training has ended.
 """
 
-from __future__ import annotations
-
 import math
 import time
 import zlib

@@ -4,8 +4,6 @@ The ranks cannot train in new processes, because these could not join MPI's job 
 exclusive GPU. So one process on each node shows only that the command reaches a script.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Names ranks and their hosts, and finds the ranks whose tensors differ from those of the rest."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 

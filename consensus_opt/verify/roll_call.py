@@ -4,8 +4,6 @@ A thread of each rank watches a store. When any rank calls the roll, all that st
 far they have come, and all read the answers. So they still agree after the store's host has ended.
 """
 
-from __future__ import annotations
-
 import signal
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The rows of ``verify``, in the order in which they run, and what each of them needs."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sysconfig

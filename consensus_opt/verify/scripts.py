@@ -4,8 +4,6 @@ Each has a loss scale, buffers and a checkpoint, as its library's manual shows t
 shared file system. Their calls are collective, but see ``may_look_alone``.
 """
 
-from __future__ import annotations
-
 import math
 import tempfile
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Runs the rows on all ranks, and prints each outcome as soon as the ranks have agreed on it."""
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import re
@@ -14,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
-from typing import NamedTuple, NoReturn, TypeAlias
+from typing import NamedTuple, NoReturn
 
 from consensus_opt.backends.failure_detection import brief
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
@@ -23,7 +21,7 @@ from consensus_opt.verify.meeting import time_limit
 from consensus_opt.verify.ranks import name_hosts, ranks_with
 from consensus_opt.verify.roll_call import on_sigterm
 
-Check: TypeAlias = Callable[[VerifyJob], str]
+type Check = Callable[[VerifyJob], str]
 """Returns what is wrong on this rank, or an empty string."""
 _RAISED = "raised "
 _GRACE = 3.0

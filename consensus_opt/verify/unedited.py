@@ -8,8 +8,6 @@ The worker that overflows takes that step with a gradient of zero. In its place 
 later step, and halve their loss scales.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Trains the model as a script does under DeepSpeed; all calls are collective."""
 
-from __future__ import annotations
-
 import os
 from contextlib import nullcontext
 from typing import Any

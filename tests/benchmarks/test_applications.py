@@ -1,7 +1,5 @@
 """The study of unedited applications: its stored runs, and how it reads a job's steps."""
 
-from __future__ import annotations
-
 import re
 from concurrent.futures import Future
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The study of ``auto()``: its runs, and what the stored ones say of its rule."""
 
-from __future__ import annotations
-
 import math
 from statistics import fmean
 

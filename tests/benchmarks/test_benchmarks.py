@@ -1,7 +1,5 @@
 """What the studies share: data, models, scores, and the start of ranks."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import gzip

@@ -1,7 +1,5 @@
 """benchmarks.common.cifar reads both forms of the data set alike, and says what is missing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

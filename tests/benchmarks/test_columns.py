@@ -1,7 +1,5 @@
 """benchmarks.columns: its two studies in small, and its page."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """`make run`: its jobs and its link, and the contenders that other studies share."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

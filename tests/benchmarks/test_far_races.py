@@ -1,7 +1,5 @@
 """Behind far links, the trials choose the settings, and all contenders are charged alike."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 from itertools import chain
 from pathlib import Path

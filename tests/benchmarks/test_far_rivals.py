@@ -1,7 +1,5 @@
 """SparseLoCo and torchft's Streaming DiLoCo compute what plain statements of them do."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """benchmarks.gpu: its checks run over gloo, and a node without a GPU is told so."""
 
-from __future__ import annotations
-
 import json
 import os
 import warnings

@@ -1,7 +1,5 @@
 """The study that times ``auto()`` against the methods on its ladder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

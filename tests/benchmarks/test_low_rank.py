@@ -1,7 +1,5 @@
 """benchmarks.low_rank, in small."""
 
-from __future__ import annotations
-
 import math
 
 from benchmarks.common import store

@@ -1,7 +1,5 @@
 """benchmarks.memory: what it measures on real ranks, and its page."""
 
-from __future__ import annotations
-
 import ctypes
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """The study of all methods on one task."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -4,8 +4,6 @@ Only root can make network namespaces. In CI a root that cannot is a failure; el
 other users, what is missing is said and the tests are left out.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import os

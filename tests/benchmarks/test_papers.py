@@ -1,7 +1,5 @@
 """benchmarks.papers: its data, its tuning and its tables, on a few images of noise."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import replace

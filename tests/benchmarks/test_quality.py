@@ -1,7 +1,5 @@
 """Stacked workers train as single ones do, and the tables say what the runs hold."""
 
-from __future__ import annotations
-
 import copy
 import inspect
 import logging

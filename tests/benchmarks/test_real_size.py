@@ -1,7 +1,5 @@
 """The study of ResNet-50 and ViT-B runs its jobs, and reads them rightly."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 from itertools import chain
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The comparison with tuned rivals: its data, its simulated codecs, and its measures."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import asdict, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """benchmarks.rounds, alone and against the package of a commit."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

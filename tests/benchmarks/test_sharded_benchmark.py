@@ -1,7 +1,5 @@
 """benchmarks.sharded on a small model: what its table promises holds, and is judged."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """benchmarks.step_cost: its simulation against hand calculations, and against the kept runs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from pathlib import Path

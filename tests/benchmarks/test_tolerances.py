@@ -1,7 +1,5 @@
 """benchmarks.tolerances: its arithmetic, its table, and the figures that `plan` takes from it."""
 
-from __future__ import annotations
-
 import math
 from copy import deepcopy
 from dataclasses import replace

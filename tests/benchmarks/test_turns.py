@@ -1,7 +1,5 @@
 """Jobs that take turns are suspended in between, and are charged only for their own turns."""
 
-from __future__ import annotations
-
 import sys
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """What a script needs from its library. The plain one averages over the same ranks as we do."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from importlib import import_module

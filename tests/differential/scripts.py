@@ -1,7 +1,5 @@
 """Training scripts, drawn from the habits that people have."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, fields, replace
 from typing import Any

@@ -5,8 +5,6 @@ do there, and nothing hangs. Under quantized gradients that holds for the whole 
 rounding. ``CONSENSUS_OPT_LONG=1`` draws many more scripts.
 """
 
-from __future__ import annotations
-
 from dataclasses import fields
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Runs a drawn script on one rank, with any library."""
 
-from __future__ import annotations
-
 import copy
 import random
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 mpirun -n 4 python -m tests.differential.worker mpirun SEED...
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import warnings

@@ -1,7 +1,5 @@
 """Sharpness and ensembles over real ranks: what stacked workers find, and every bit restored."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

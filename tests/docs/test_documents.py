@@ -1,7 +1,5 @@
 """The documents are true: their code runs, links lead somewhere, and names are in the code."""
 
-from __future__ import annotations
-
 import ast
 import json
 import re

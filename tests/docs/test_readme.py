@@ -1,7 +1,5 @@
 """The README's scripts run with their commands, and its figures are those of the kept runs."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

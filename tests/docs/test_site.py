@@ -1,7 +1,5 @@
 """The reference agrees with the docstrings, and the site builds without a warning."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """What a page takes for granted: the names that every training script has."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """A call in which connections break counts on all members or on none."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

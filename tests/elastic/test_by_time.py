@@ -1,7 +1,5 @@
 """`optimizer.steps()`, and rounds by time. Steps take their time on a clock that the test moves."""
 
-from __future__ import annotations
-
 import warnings
 from types import SimpleNamespace
 from typing import Any

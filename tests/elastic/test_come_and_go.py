@@ -1,7 +1,5 @@
 """Nodes die in chosen places, others join, and the store goes away."""
 
-from __future__ import annotations
-
 import os
 import re
 import runpy

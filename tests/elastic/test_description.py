@@ -1,7 +1,5 @@
 """Another experiment differs in a setting that is named; a resumed node of the same does not."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from functools import partial

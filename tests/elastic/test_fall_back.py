@@ -1,7 +1,5 @@
 """An elastic job cannot change to identical workers, so it stops where streaming would lose."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """A short version of the benchmark's seeded faults; links go down only where root runs it."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import tests.support.harness  # noqa: F401 - tells the fork server what to import

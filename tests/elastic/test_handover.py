@@ -1,7 +1,5 @@
 """A join sends the state once, to newcomers alone, and each rank gets its counterpart's bits."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """A store of another release, or with a malformed value, gives an error that says so."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from pathlib import Path

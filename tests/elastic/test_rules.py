@@ -1,7 +1,5 @@
 """The rules of membership, the format of a handover, and what is refused; all in one process."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections import Counter

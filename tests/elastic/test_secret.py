@@ -1,7 +1,5 @@
 """Only a process that proves the job's secret reaches the store, a group, or the model."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

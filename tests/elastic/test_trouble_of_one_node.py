@@ -1,7 +1,5 @@
 """NaN, a break, or a call that the others do not make ends one node, and no other."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import os

@@ -4,8 +4,6 @@ No test waits for a silence that a busy host could cause too: the test itself te
 has died. ``test_faults.py`` alone, whose checks hold whoever is left out, lets heartbeats decide.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import os

@@ -4,8 +4,6 @@ Each check asserts on the ranks. ``wrap(inner, method, **options)`` makes the op
 ``workers`` are the ranks that it should group.
 """
 
-from __future__ import annotations
-
 import copy
 import pickle
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """What ``consensus-opt doctor`` says of the engines that are installed here."""
 
-from __future__ import annotations
-
 from importlib.metadata import version
 from importlib.util import find_spec
 

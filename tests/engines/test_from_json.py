@@ -1,7 +1,5 @@
 """Whatever a method or the wrapper takes in Python can be written in JSON."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import json

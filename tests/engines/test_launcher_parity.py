@@ -1,7 +1,5 @@
 """Every launcher trains the same model: a few steps of what ``benchmarks.parity`` measures."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import replace

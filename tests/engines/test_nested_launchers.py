@@ -1,7 +1,5 @@
 """Real launchers inside each other, and inside a container that has exported ``RANK``."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

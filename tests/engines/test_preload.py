@@ -1,7 +1,5 @@
 """A launcher sees no difference between a preloaded process and a fresh one."""
 
-from __future__ import annotations
-
 import fcntl
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The examples train, on tiny data: one job under each launcher, the others in ranks of tests."""
 
-from __future__ import annotations
-
 import io
 import re
 import runpy

@@ -1,7 +1,5 @@
 """The commands of docs/recipes.md for one computer work, with a tiny model."""
 
-from __future__ import annotations
-
 import json
 import re
 import runpy

@@ -1,7 +1,5 @@
 """How jobs start under a Trainer, Accelerate or Lightning that has dropped a name."""
 
-from __future__ import annotations
-
 import runpy
 from collections.abc import Callable
 from pathlib import Path

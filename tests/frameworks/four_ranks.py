@@ -3,8 +3,6 @@
 torchrun --nproc-per-node 4 -m tests.frameworks.four_ranks FOLDER CHECK [CHECK ...]
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import sys

@@ -1,7 +1,5 @@
 """Checks of ``worker.py``'s job: with quantized gradients, the frameworks act as under DDP."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -6,8 +6,6 @@ It uses only what release 0.1.0 had. With that release installed, this wrote ``0
     tar -cJf 0.1.0.tar.xz --owner=0 --group=0 -C saved .
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Local SGD in plain torch, on the batches that the ranks of ``loops.py`` recorded."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch
@@ -60,7 +58,7 @@ def assert_streaming(ranks: list[Any], replica_size: int) -> None:
     """The weights before the last step follow from the gradients of the steps before."""
     weights = torch.stack([torch.stack(seen["weights"]) for seen in ranks]).requires_grad_()
     for own, seen in zip(weights, ranks, strict=True):
-        sum(map(loss_of, own, seen["inputs"])).backward()
+        sum(map(loss_of, own, seen["inputs"], strict=True)).backward()
     gradients = weights.grad.view(-1, replica_size, STEPS, ACCUMULATE, *weights.shape[2:])
     steps = gradients.mean((1, 3)).unbind(1)[:-1]
     assert_streamed(weights.data[::replica_size, -1], weights.data[0, 0], steps)

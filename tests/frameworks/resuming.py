@@ -1,7 +1,5 @@
 """Checks of ``worker.py``'s job: what was saved is read, for many kinds of model and folder."""
 
-from __future__ import annotations
-
 import shutil
 import warnings
 from functools import partial

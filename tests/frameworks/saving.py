@@ -1,7 +1,5 @@
 """Checks of ``worker.py``'s job: unusual model files, and a rank that saves alone."""
 
-from __future__ import annotations
-
 import shutil
 import warnings
 from collections.abc import Callable

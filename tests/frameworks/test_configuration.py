@@ -1,7 +1,5 @@
 """A framework's configuration file or command line names a method."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Workers of two ranks under Trainer, Accelerate and Lightning, with DDP and with ZeRO: one job."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

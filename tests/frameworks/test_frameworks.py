@@ -5,8 +5,6 @@ The oracle is what the workers held after each step: checkpoints and evaluations
 and a resumed run is bitwise identical.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 import sys

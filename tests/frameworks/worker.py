@@ -5,8 +5,6 @@
 Each check trains the tiny ViT as a user would; test_frameworks.py says what should have happened.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import pickle

@@ -3,8 +3,6 @@
 A case is a model (odd parameters), an optimizer, a method and a list of calls in any order.
 """
 
-from __future__ import annotations
-
 import functools
 from dataclasses import dataclass, replace
 from typing import Any

@@ -9,8 +9,6 @@ A sign depends on last bits, so no formula in float64 can follow it. But:
 - Without gradients, the workers meet. They would not if their references had come apart.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from itertools import takewhile

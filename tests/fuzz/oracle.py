@@ -6,8 +6,6 @@ may take them from it. After each call the workers take over the bits that they 
 so that errors do not add up and bounds stay tight.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Mapping, Sequence

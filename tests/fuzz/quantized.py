@@ -3,8 +3,6 @@
 The references last for the whole training. So residuals that a load or a copy has lost would show.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What the record of a round should say: forces, exchanges, bytes, distances and targets."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """One random training, each call of it held to the oracle."""
 
-from __future__ import annotations
-
 import copy
 import io
 import pickle

@@ -6,8 +6,6 @@ that part. The bound of the error is that of the compression. After a write by t
 is either applied in this way, or dropped whole.
 """
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

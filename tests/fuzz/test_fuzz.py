@@ -3,8 +3,6 @@
 About 250 of them in CI; 5,000 fresh ones with CONSENSUS_OPT_LONG=1.
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 import warnings

@@ -1,7 +1,5 @@
 """Random arguments for the pure parts: timings by brute force, and a command that never breaks."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import math

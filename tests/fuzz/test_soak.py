@@ -3,8 +3,6 @@
 280 rounds in CI; 2,800 with CONSENSUS_OPT_LONG=1.
 """
 
-from __future__ import annotations
-
 import gc
 import operator
 import os
@@ -112,7 +110,7 @@ def check(ranks: list[list[tuple[int, ...]]]) -> None:
     allowed = Held(memory=8 << 20, tensors=8, files=0, system_threads=0, python_threads=0)
     for warm, end in ranks:
         grown = Held(*(after - before for before, after in zip(warm, end, strict=True)))
-        assert all(map(operator.le, grown, allowed)), f"{Held(*warm)} grew by {grown}"
+        assert all(map(operator.le, grown, allowed, strict=True)), f"{Held(*warm)} grew by {grown}"
 
 
 def test_nothing_grows_over_many_rounds() -> None:

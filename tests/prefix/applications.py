@@ -3,8 +3,6 @@
 Rank 0 prints the name of each case before it runs, so that a test can tell whose lines follow.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

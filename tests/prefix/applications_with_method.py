@@ -1,7 +1,5 @@
 """Applications as in ``applications.py``, for ``consensus-opt run --method``."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Any
@@ -152,7 +150,7 @@ def horovod() -> None:
 
     def equal_tensors(model: nn.Module) -> set[bool]:
         first, second = hvd.allgather_object([*in_place(model), model[1].running_mean])
-        return set(map(torch.equal, first, second))
+        return set(map(torch.equal, first, second, strict=True))
 
     hvd.init()
     model, optimizer = start()

@@ -1,7 +1,5 @@
 """Applications as in ``applications.py``, for ``consensus-opt run --method 'auto(link=15)'``."""
 
-from __future__ import annotations
-
 import copy
 import os
 import sys

@@ -1,7 +1,5 @@
 """Applications as in ``applications.py``, for the prefix with ``controlled_streaming``."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable

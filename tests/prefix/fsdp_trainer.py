@@ -1,7 +1,5 @@
 """A Trainer script with FSDP2. It takes a folder, and "ours" to import our Trainer."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from pathlib import Path

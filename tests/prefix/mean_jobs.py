@@ -3,8 +3,6 @@
 torchrun --nproc-per-node 4 -m tests.prefix.mean_jobs FOLDER ENGINE:REPLICA_SIZE:METHOD...
 """
 
-from __future__ import annotations
-
 import sys
 import warnings
 from functools import partial

@@ -1,7 +1,5 @@
 """``consensus-opt run --method auto`` before real launchers and frameworks, with a given link."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

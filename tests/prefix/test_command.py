@@ -1,7 +1,5 @@
 """What the prefix does to a command that does not train."""
 
-from __future__ import annotations
-
 import ast
 import os
 import signal

@@ -1,7 +1,5 @@
 """Scripts that know nothing of the package, in ranks that run under the prefix."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import io

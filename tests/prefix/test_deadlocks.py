@@ -3,8 +3,6 @@
 Ranks that are only slow get none.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

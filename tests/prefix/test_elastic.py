@@ -1,7 +1,5 @@
 """With ``CONSENSUS_OPT_STORE`` set, the prefix never lets a node train alone."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

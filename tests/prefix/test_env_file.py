@@ -1,7 +1,5 @@
 """What the launchers export to other nodes. In place of pdsh, a script records its command."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

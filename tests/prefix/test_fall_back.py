@@ -1,7 +1,5 @@
 """Under ``consensus-opt run``, streaming falls back where it would lose, in each engine."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

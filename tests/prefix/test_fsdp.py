@@ -1,7 +1,5 @@
 """FSDP2 scripts that know nothing of the package, against plain PyTorch on unsharded copies."""
 
-from __future__ import annotations
-
 import gc
 import io
 import re

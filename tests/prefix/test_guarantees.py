@@ -3,8 +3,6 @@
 ``tests/differential/habits`` combines such habits under all engines.
 """
 
-from __future__ import annotations
-
 import io
 from contextlib import redirect_stderr
 from typing import Any

@@ -1,7 +1,5 @@
 """``quantized_hook``, which a script registers itself."""
 
-from __future__ import annotations
-
 import gc
 import io
 import pickle

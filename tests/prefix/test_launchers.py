@@ -1,7 +1,5 @@
 """The prefix before real launchers. The other node is a namespace, whose ssh passes no variable."""
 
-from __future__ import annotations
-
 import re
 import sys
 import zipfile

@@ -1,7 +1,5 @@
 """``consensus-opt run --method`` with scripts for DDP that know nothing of the package."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import io

@@ -1,7 +1,5 @@
 """What a script evaluates or saves under ``consensus-opt run`` is the workers' mean."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import time

@@ -1,7 +1,5 @@
 """``consensus-opt run --method`` before real launchers and frameworks."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

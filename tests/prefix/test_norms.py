@@ -1,7 +1,5 @@
 """Under ``consensus-opt run`` all ranks get the same gradient norm, and each clips by its own."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """How ``--method`` is read, refused and passed on."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

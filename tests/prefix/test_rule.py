@@ -4,8 +4,6 @@ The training pass and the optimizer see the worker's weights. Every other read s
 model. A write reaches both. ``test_rule_property.py`` combines such uses at random.
 """
 
-from __future__ import annotations
-
 import copy
 import io
 import math

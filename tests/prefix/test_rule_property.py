@@ -3,8 +3,6 @@
 What is equal on all ranks under DDP has to be equal under the prefix, and near DDP's values.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from random import Random

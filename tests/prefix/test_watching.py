@@ -1,7 +1,5 @@
 """What an unedited job shows of itself: a slow machine, curves in its loggers, and its bytes."""
 
-from __future__ import annotations
-
 import csv
 import re
 import subprocess

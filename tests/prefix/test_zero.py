@@ -1,7 +1,5 @@
 """ZeRO jobs that add and drop the prefix. ``zero_jobs.py`` asserts what each of them has loaded."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from importlib.metadata import version

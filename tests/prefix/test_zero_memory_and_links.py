@@ -1,7 +1,5 @@
 """The choice of ZeRO's workers for given amounts of memory, and the links between their files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Applications as in ``applications.py``, whose logs and curves a user watches."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

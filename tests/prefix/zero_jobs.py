@@ -3,8 +3,6 @@
 Each job resumes what the one before it has saved, and asserts that it has loaded the same state.
 """
 
-from __future__ import annotations
-
 import copy
 import os
 import shutil

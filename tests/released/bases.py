@@ -1,7 +1,5 @@
 """The bases of low-rank messages as 0.7.0 found them, with which its states go on bitwise."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from functools import partial

@@ -11,8 +11,6 @@ The archive holds the states, and the numbers that the release reached when it r
 depend on last bits, so its tests have to pass with ATEN_CPU_CAPABILITY=default too.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import shutil

@@ -3,8 +3,6 @@
 ``names.txt`` lists them below ``consensus_opt``, with their arguments.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import pkgutil

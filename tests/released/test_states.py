@@ -3,8 +3,6 @@
 Where a rule has changed since, a test puts the old one back, so that any lost value would show.
 """
 
-from __future__ import annotations
-
 import math
 import pickle
 import shutil

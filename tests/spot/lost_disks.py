@@ -1,7 +1,5 @@
 """Each rank is a machine with its own folder. Two save, and any number resume from one's disk."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

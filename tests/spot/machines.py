@@ -1,7 +1,5 @@
 """Machines with their own names, links and disks, which can be lost and replaced."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The other ways of docs/spot.md to go on after a loss. Only a long run has time for them."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """One worker's files are enough to resume, with the same or another number of workers."""
 
-from __future__ import annotations
-
 from itertools import product
 from pathlib import Path
 

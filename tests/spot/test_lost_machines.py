@@ -4,8 +4,6 @@ A short run loses one machine silently. A long run loses three, with the default
 compares the result with that of a job that was never interrupted.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -1,7 +1,5 @@
 """For tests of streaming's arithmetic whose workers have optima of their own on purpose."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -6,8 +6,6 @@ after any q, ``Xi_q^2 = (1/n) sum_k P_q(l_k)^2 e_k``, and the fewest exchanges t
 without making any of them. The oracle judges the trajectory that the real control took.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

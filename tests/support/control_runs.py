@@ -1,7 +1,5 @@
 """Runs of stacked workers whose consensus distance is controlled."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

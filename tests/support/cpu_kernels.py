@@ -1,7 +1,5 @@
 """What the tests of the CPU kernels share. In CI those tests fail if the kernels are missing."""
 
-from __future__ import annotations
-
 import ast
 import os
 import shutil

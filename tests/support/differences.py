@@ -1,7 +1,5 @@
 """The warning that identical workers differ, which fails any job that does not expect it."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

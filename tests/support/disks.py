@@ -1,7 +1,5 @@
 """A full disk, mounts that refuse operations, a kill between two of them, and damaged files."""
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

@@ -1,7 +1,5 @@
 """A later release of a library, which has dropped a name: the real one, with that name deleted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pkgutil import resolve_name
 from typing import Any

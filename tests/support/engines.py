@@ -1,20 +1,16 @@
 """Frees engines and process groups in long jobs, because each group has a thread that polls."""
 
-from __future__ import annotations
-
 import gc
 import os
 import sys
 from collections.abc import Iterable, Iterator
 from importlib.metadata import version
-from typing import Any, TypeVar
+from typing import Any
 
 import torch.distributed as dist
 
 from consensus_opt.backends import process_groups
 from consensus_opt.patching import wrap
-
-Case = TypeVar("Case")
 
 
 def forget_modules(coordinator: type) -> None:
@@ -47,7 +43,7 @@ def wait_for_each_gather() -> None:
             wrap(sys.modules["deepspeed.comm"], name, gather)
 
 
-def freeing(cases: Iterable[Case]) -> Iterator[Case]:
+def freeing[Case](cases: Iterable[Case]) -> Iterator[Case]:
     """Yield each case after destroying all engines, which ZeRO's hooks would keep alive."""
     for case in cases:
         kind = getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None)
@@ -61,7 +57,7 @@ def freeing(cases: Iterable[Case]) -> Iterator[Case]:
         yield case
 
 
-def closing_groups(cases: Iterable[Case]) -> Iterator[Case]:
+def closing_groups[Case](cases: Iterable[Case]) -> Iterator[Case]:
     """Like ``freeing``, and close the groups that the package has made in a case; collective."""
     names = dist.distributed_c10d._world.pg_names
     for case in freeing(cases):

@@ -1,7 +1,5 @@
 """Helpers for checks that assert on each of four real ranks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch.distributed as dist

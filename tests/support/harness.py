@@ -1,7 +1,5 @@
 """Real ranks for tests: processes with gloo between them, a time limit, an end with the test."""
 
-from __future__ import annotations
-
 import multiprocessing
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor

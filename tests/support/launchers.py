@@ -3,8 +3,6 @@
 A worker is a module of tests/ whose ``main()`` calls ``report(rank, value)`` once a rank.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import pickle

@@ -1,7 +1,5 @@
 """Counts what changes of the method could leave behind in a process."""
 
-from __future__ import annotations
-
 import gc
 import os
 import time

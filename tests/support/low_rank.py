@@ -1,7 +1,5 @@
 """Workers with matrices, whose gradients are mostly of low rank, under any backend."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Sequence
 from functools import partial

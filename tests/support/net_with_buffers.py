@@ -1,7 +1,5 @@
 """A small model with buffers, and its optimizer, for tests on real ranks."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Two nodes of two ranks under DistributedDataParallel, and what one rank does alone in them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Stacked workers that train on noise."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """``controlled_streaming()`` under any backend: bitwise identical to its simulation."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterable
 from dataclasses import replace

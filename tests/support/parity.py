@@ -1,7 +1,5 @@
 """One training with every method, by real ranks and by as many stacked workers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Small problems that tests train on, and what it means that two results are the same bits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 

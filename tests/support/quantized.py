@@ -1,7 +1,5 @@
 """``quantized_gradients()`` under any launcher, against its plain reference."""
 
-from __future__ import annotations
-
 import copy
 import warnings
 from collections.abc import Callable, Iterator

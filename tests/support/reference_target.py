@@ -3,8 +3,6 @@
 A target is any value with ``at()`` and ``uses_gradients``: this one is written as a user would.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import dataclass

@@ -4,17 +4,13 @@ A test names its checks with ``@needs(...)``, unless they are simply the values 
 The fixture that starts the job asks ``selected`` which of its checks to run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
 from tests.support.harness import run_ranks
 from tests.support.launchers import run_checks
-
-Check = TypeVar("Check", bound=Hashable)
 
 
 def needs(*checks: Any) -> pytest.MarkDecorator:
@@ -26,7 +22,9 @@ def needs(*checks: Any) -> pytest.MarkDecorator:
     return pytest.mark.needs.with_args(*checks)
 
 
-def selected(request: pytest.FixtureRequest, checks: Iterable[Check], *by: str) -> list[Check]:
+def selected[Check: Hashable](
+    request: pytest.FixtureRequest, checks: Iterable[Check], *by: str
+) -> list[Check]:
     """Return the checks that the selected tests of this file need, in the order of ``checks``.
 
     Args:

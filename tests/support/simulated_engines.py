@@ -1,7 +1,5 @@
 """Both kinds of methods on the simulated GPU, beside the streams that DDP, FSDP and ZeRO use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """One measurement of the consensus distance, as a control makes it from the sketches."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from torch import Tensor

@@ -4,8 +4,6 @@ Rounds keep the mean of the workers, and AdamW's update is linear in the weights
 gradients, that mean is the mean of optimizers that never meet.
 """
 
-from __future__ import annotations
-
 import copy
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence

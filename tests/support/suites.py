@@ -1,7 +1,5 @@
 """pytest's option ``--suite``: ``make test`` runs the quick tests, and CI then runs the rest."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 A short run draws the same random numbers every time, and a long run draws fresh examples.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Topologies for tests, and what their matrices do."""
 
-from __future__ import annotations
-
 import networkx as nx
 import numpy as np
 

@@ -1,7 +1,5 @@
 """Ranks that differ in their data, steps or parameters: what one does, and the same by hand."""
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Counts the bytes that reach this process over TCP, whichever library has sent them."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -3,8 +3,6 @@
 A test is of a case when its name has the case's id: ``pytest -k R039`` runs those of one case.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from pathlib import Path

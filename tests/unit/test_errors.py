@@ -1,7 +1,5 @@
 """Whole numbers in configurations: what is refused, and that ranks write the same ``repr``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

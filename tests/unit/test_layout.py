@@ -1,7 +1,5 @@
 """Names and imports within the layers; `make lint` checks the order of the layers themselves."""
 
-from __future__ import annotations
-
 import ast
 from collections import defaultdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Lines and warnings appear once under any setup of a script, unless it names the package."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -3,8 +3,6 @@
 ``make dist`` installs the wheel into a new environment, too.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import shutil

@@ -1,7 +1,5 @@
 """What errors recommend; tests/engines and tests/frameworks delete names from the libraries."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A short run of the tests draws the same random numbers every time."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from types import ModuleType

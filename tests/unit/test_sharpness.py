@@ -1,7 +1,5 @@
 """Measures of sharpness of quadratic losses, against formulas."""
 
-from __future__ import annotations
-
 import copy
 import math
 

@@ -1,7 +1,5 @@
 """n virtual workers equal n models that are trained one by one and averaged by hand."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The quick suite and the rest make up all tests, and a shared job runs what was selected."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support import suites

@@ -7,8 +7,6 @@ model has to cross the link for it. With `--set bf16=true`, products and convolu
 inputs to bf16 where the processor has it, as those of a GPU round to TF32.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -7,8 +7,6 @@ simulates a codec. With `check`, the script trains with `quantized_gradients()`,
 prints how its gradients compare with those of the reference implementation.
 """
 
-from __future__ import annotations
-
 import runpy
 import sys
 from collections.abc import Callable

@@ -4,8 +4,6 @@ It needs `examples` on PYTHONPATH. Like that script, it validates and saves afte
 but it neither stops early nor resumes.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from functools import partial

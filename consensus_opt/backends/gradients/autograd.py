@@ -1,7 +1,5 @@
 """Callbacks for a hook that runs inside a backward pass."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -5,8 +5,6 @@ beforehand which gradients are sparse; an optimizer may have no model. So the bu
 prediction from earlier passes, and what that has missed is averaged when the pass has ended.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator

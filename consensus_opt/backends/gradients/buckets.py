@@ -1,9 +1,7 @@
 """Flat copies of gradients, which are averaged while the backward pass goes on."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -11,8 +9,7 @@ from torch import Tensor
 from consensus_opt.backends.gradients.edits import version
 from consensus_opt.transports import Pending
 
-Key = TypeVar("Key")
-Reduce: TypeAlias = Callable[[Tensor, Sequence[Tensor]], list[Pending]]
+type Reduce = Callable[[Tensor, Sequence[Tensor]], list[Pending]]
 """Starts to average a bucket in place.
 
 It gets the flat buffer, with complex values viewed as real ones, and a view for each gradient.
@@ -103,7 +100,7 @@ class PredictedBucket(Bucket):
                 p.grad = view.to_sparse(sparse_dims[p]) if sparse_dims[p] else view.clone()
 
 
-def fill(
+def fill[Key](
     tensors: Mapping[Key, Tensor], most_bytes: int, most_values: float = torch.inf
 ) -> Iterator[list[Key]]:
     """Divide tensors into buckets in their order, and yield the keys of each bucket.

@@ -16,8 +16,6 @@ them a request, and all ranks derive the same decision from the same requests:
 Requests have a transport of their own, because ranks start buckets before they negotiate.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

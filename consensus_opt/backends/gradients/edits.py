@@ -4,8 +4,6 @@ Scripts clip, unscale and assign gradients between ``backward()`` and ``step()``
 values of all ranks makes the host wait for the GPU, so identity and version tell when it is needed.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The hooks of an averager. A parameter has only one: a newer optimizer takes it over."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any, NamedTuple

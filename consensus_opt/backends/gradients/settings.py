@@ -1,7 +1,5 @@
 """What a gradient route tells a ``GradientAverager``: with whom it averages, and how."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ So for them it becomes sparse only in ``step()``, and only if the optimizer is k
 After the step, such a script may read it as a sparse tensor or as a dense one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -64,7 +62,7 @@ class _AlsoDense(Tensor):
                 return func(args[0].detach(), *args[1:])
             try:
                 return cls.of(func(*args, **kwargs or {}))
-            except (RuntimeError, TypeError):
+            except RuntimeError, TypeError:
                 first, *others = tree_map_only(cls, Tensor.to_dense, args)
                 before = version(first) if isinstance(args[0], cls) else None
                 result = func(first, *others, **kwargs or {})

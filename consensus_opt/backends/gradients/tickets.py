@@ -4,8 +4,6 @@ A ticket stands for the n-th collective of some name. From the ticket of another
 can tell whether it has started the collective for which that rank waits.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import Counter
 

@@ -11,8 +11,6 @@ A rank that exits waits in ``MPI_Finalize`` for all others, which may be waiting
   timeout.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import signal

@@ -5,8 +5,6 @@ started it) or ``mpi4py.rc`` says otherwise. A child process, such as a DataLoad
 Nothing here ends MPI: mpi4py does, if it started it. For ranks that exit early see ``exit``.
 """
 
-from __future__ import annotations
-
 import ctypes
 import multiprocessing
 import os

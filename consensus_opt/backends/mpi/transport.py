@@ -6,8 +6,6 @@ non-blocking and every wait polls. MPI also leaves the other ranks waiting when 
 failing rank notifies all others, and under mpirun an uncaught exception aborts the job.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Sequence

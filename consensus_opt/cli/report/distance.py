@@ -1,7 +1,5 @@
 """What the records say of the consensus distance: against its target, or under DPPF's push."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

@@ -4,8 +4,6 @@ A job may be killed in mid-line and then append again, so whatever is no record 
 counted. What a record lacks, and what is not finite, is NaN or an empty text.
 """
 
-from __future__ import annotations
-
 import glob
 import gzip
 import json
@@ -13,7 +11,7 @@ import sys
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,7 +19,7 @@ from numpy.typing import NDArray
 from consensus_opt.cli.report.words import counted, listed
 from consensus_opt.migrations.records import upgrade
 
-Table: TypeAlias = NDArray[Any]
+type Table = NDArray[Any]
 """Records as a structured array, with the names of ``RoundRecord``'s fields."""
 
 _REQUIRED = "step", "round", "exchanges", "bytes_sent", "wait_seconds"
@@ -117,7 +115,7 @@ def _row(line: bytes) -> tuple[Any, ...] | None:
         record = json.loads(line, parse_int=float)
         numbers = [record.get(name) for name in _NUMBERS]
         is_record = all(0 <= value < 1e18 for value in numbers[: len(_REQUIRED)])
-    except (ValueError, AttributeError, TypeError, RecursionError):
+    except ValueError, AttributeError, TypeError, RecursionError:
         return None
     if not is_record or not {*map(type, numbers)} <= {float, bool, type(None)}:
         return None

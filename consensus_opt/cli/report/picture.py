@@ -4,8 +4,6 @@ Rounds are pooled into a few hundred points at most, so that a long run stays re
 is made without pyplot, and needs no display.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -5,8 +5,6 @@ at which it started, and a *launch* is the processes that lived at the same time
 begins after round 1 has resumed the one before it, and replaces the rounds that it repeats.
 """
 
-from __future__ import annotations
-
 import math
 import shlex
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The report's sentences: what ran, the findings, and what to change."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from textwrap import fill

@@ -1,7 +1,5 @@
 """The bytes of a run, beside those of an all-reduce of the gradients in every step."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from consensus_opt.cli.report.run import Run, steps_of

@@ -4,8 +4,6 @@ The two call for different changes. A straggler waits for nobody, so its waiting
 exchanges; without its records, the difference of the step times is subtracted from another rank's.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Numbers and lists as they stand in the report's sentences."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A chunk may hold many small runs, or a part of a large one. That limits both the
 and the number of operations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

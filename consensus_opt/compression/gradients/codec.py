@@ -32,8 +32,6 @@ bits of its shifts, and one with the upper two. A code times a step is exact in 
 device decodes bitwise identical values, with or without fused multiply-adds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cached_property
 from itertools import chain

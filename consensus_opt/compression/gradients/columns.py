@@ -15,14 +15,10 @@ Small vectors, and matrices or shards with fewer rows, take up to twice the byte
 bits at rank 8, and 4.9 at rank 4. A stack of fewer than 16 experts counts as one matrix.
 """
 
-from __future__ import annotations
-
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from numpy.typing import NDArray
 from torch import Tensor
-
-Offset = TypeVar("Offset", int, NDArray[Any])
 
 BLOCK = 64
 """Number of values that share one scale."""
@@ -78,7 +74,7 @@ class Run(NamedTuple):
     size: int = 0
     gap: int = 0
 
-    def position(self, offset: Offset) -> Offset:
+    def position[Offset: (int, NDArray[Any])](self, offset: Offset) -> Offset:
         """Return where the run's value with this number lies in the flat tensor."""
         if not self.gap:
             return self.start + offset

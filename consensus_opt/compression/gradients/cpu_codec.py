@@ -1,7 +1,5 @@
 """The quantizer of gradients in CPU kernels: one call to encode, to average or to decode."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from itertools import chain
 from pathlib import Path

@@ -3,8 +3,6 @@
 Before encoding, two more launches find the exponents of the columns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from importlib import import_module
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 A bucket of a large job has thousands of runs. Tables of indices let one operation serve them all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Chooses between the fused kernels and the plain operations of the quantizer."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache
 from itertools import product

@@ -1,7 +1,5 @@
 """Constant tables of integers, which the host computes and the kernels of a device read."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from numpy.typing import ArrayLike

@@ -4,11 +4,9 @@ A new one is a file in this folder and a row of :data:`KINDS`. It derives from :
 which averages one bucket, or from :class:`ModelCompressor`, which control can steer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -24,7 +22,7 @@ from consensus_opt.transports.transport import Transport
 
 __all__ = ["KINDS", "AnyCompressor", "Compressor", "ModelCompressor"]
 
-AnyCompressor: TypeAlias = Compressor | ModelCompressor
+AnyCompressor = Compressor | ModelCompressor
 
 
 class Kind(NamedTuple):

@@ -1,7 +1,5 @@
 """The parameters as a sequence of blocks. Tensors share no block, and so no scale."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Quantizers ``Q``: values to the bytes of a message, and back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

@@ -1,7 +1,5 @@
 """The arithmetic of a one-bit round, with the quantizer in CPU kernels."""
 
-from __future__ import annotations
-
 from math import prod
 from pathlib import Path
 

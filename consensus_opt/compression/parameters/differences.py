@@ -6,8 +6,6 @@ The differences are small and add up to 0: rounding leaves the workers slightly 
 hardly moves their mean. The bytes are those of an all-reduce in half precision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

@@ -14,8 +14,6 @@ Stochastic Optimization and Gossip Algorithms with Compressed Communication" (CH
 Tang et al., "1-bit Adam", ICML 2021 (a residual for each stage).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack
 

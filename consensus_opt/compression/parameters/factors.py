@@ -10,8 +10,6 @@ A *factor* of a batch of matrices has the shape ``(..., matrices, rank, length)`
 both factors of each matrix *joined* in one vector.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from functools import cache, lru_cache, reduce

@@ -1,7 +1,5 @@
 """Gives all workers worker 0's values as their reference copy, in fp32 or in 8 bits."""
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -1,7 +1,5 @@
 """The arithmetic of a one-bit round in fused kernels: one launch for each operation and model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache
 from importlib import import_module

@@ -20,8 +20,6 @@ The next round has other bases, so this error cannot be fed back. It is made unb
 Sources: Vogels et al., "PowerSGD", NeurIPS 2019, and "PowerGossip", arXiv 2008.01425.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import chain
 
@@ -111,7 +109,7 @@ class LowRank(OneBit):
                 missing = wanted - side.shape[-2]
                 factors.append(pad(side, (0, 0, 0, missing)) if missing else side)
         bases = list(orthonormal(factors))
-        return list(map(Bases, bases[::2], bases[1::2]))
+        return list(map(Bases, bases[::2], bases[1::2], strict=True))
 
     def exchange(self) -> Iterator[Pending]:
         """Send one message: over NCCL, the script's own calls would wait behind a second one."""

@@ -1,7 +1,5 @@
 """Finds the matrices among the parameters, and divides the bytes of a low-rank round."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence

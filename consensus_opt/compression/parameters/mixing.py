@@ -1,7 +1,5 @@
 """Averages buckets between the workers, as they are or through a compressor."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

@@ -1,7 +1,5 @@
 """The interface of compressors that serve the whole model, and have a reference of its values."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -18,8 +18,6 @@ Sources: Koloskova et al., "Decentralized Stochastic Optimization and Gossip Alg
 Compressed Communication" (CHOCO-SGD), ICML 2019; Tang et al., "1-bit Adam", ICML 2021.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 

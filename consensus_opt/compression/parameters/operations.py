@@ -4,8 +4,6 @@
 uses no fused multiply-add, which not all processors have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

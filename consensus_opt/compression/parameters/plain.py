@@ -1,9 +1,7 @@
 """The interface of compressors of buckets, and the one that sends values as they are."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -13,7 +11,7 @@ from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.point_to_point import Message, PointToPoint
 from consensus_opt.transports.transport import Done, Pending, Transport
 
-Matrices: TypeAlias = Sequence[MixingMatrix] | None
+type Matrices = Sequence[MixingMatrix] | None
 """The mixing matrix of each exchange of a round; None for one all-reduce."""
 
 

@@ -7,8 +7,6 @@ exact, and a block that equals the base stays the base.
 Source: Lu and De Sa, "Moniqua: Modulo Quantized Communication in Decentralized SGD", ICML 2020.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from io import BytesIO
 

@@ -1,7 +1,5 @@
 """Reads a sample of the parameters, from which streamed methods measure the workers."""
 
-from __future__ import annotations
-
 from functools import cache
 
 import torch

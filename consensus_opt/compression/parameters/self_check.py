@@ -1,7 +1,5 @@
 """Chooses between fused kernels and plain operations, by comparing them once on each device."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from functools import cache, partial

@@ -14,8 +14,6 @@ Sources: Seide et al., "1-Bit Stochastic Gradient Descent", Interspeech 2014; Ka
 "Error Feedback Fixes SignSGD", ICML 2019. The one-sided blocks are our own.
 """
 
-from __future__ import annotations
-
 from functools import cache, reduce
 from itertools import pairwise
 

@@ -4,8 +4,6 @@ Each rank of a node sends a shard of the message. The ranks all-gather what they
 has arrived, while it is still compressed. ``one_bit.py`` has the formulas.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence

@@ -11,8 +11,6 @@ DDP under ``consensus-opt run``          ``prefix/ddp/optimizer.py``
 =======================================  ==============================================
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from consensus_opt.backends.route import Route

@@ -4,8 +4,6 @@ A job with local steps needs no DDP. If it changes to ``quantized_gradients()`` 
 on the parameters average the gradients, as under Horovod.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager

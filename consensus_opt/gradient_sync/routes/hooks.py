@@ -3,8 +3,6 @@
 The ranks may run different backward passes, so a ``GradientAverager`` negotiates what to average.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, cast

@@ -4,8 +4,6 @@ The block describes a method (:mod:`consensus_opt.methods.description`), with th
 ConsensusOptimizer as further keys.
 """
 
-from __future__ import annotations
-
 import base64
 import difflib
 import importlib

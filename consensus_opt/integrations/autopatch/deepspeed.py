@@ -5,8 +5,6 @@ script cannot change the import. So importing ``consensus_opt`` wraps that funct
 DeepSpeed is imported, and otherwise when it is. A call without the block is passed on unchanged.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import sys

@@ -5,8 +5,6 @@ worker's model. So this module wraps the function with which each framework init
 If the configuration has the block, the object is converted to this package's subclass.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -9,8 +9,6 @@ counts too, because the other workers take part in the round regardless (contrac
 Every other name is DeepSpeed's own, so that one changed import is enough.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The master weights of a DeepSpeed engine, wherever its ZeRO stage keeps them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial

@@ -9,8 +9,6 @@ would shrink the noise that a script has added. The parts travel in a blocking e
 own residuals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -9,8 +9,6 @@ ZeRO ends its reduction with an *epilogue*, which reduces the remaining gradient
 rank's shard in ``averaged_gradients``. The exchange is completed right after that epilogue.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

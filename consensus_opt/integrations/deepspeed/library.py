@@ -1,7 +1,5 @@
 """Imports DeepSpeed, checks its version, and initializes its process group."""
 
-from __future__ import annotations
-
 import importlib
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The ConsensusOptimizer of a DeepSpeed engine."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Where the values of each weight lie in an engine's master weights, at every ZeRO stage."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple

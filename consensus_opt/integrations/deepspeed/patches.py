@@ -4,8 +4,6 @@ DeepSpeed believes that the job consists of one replica. That is right for gradi
 wrong for batch sizes, sample counts and the sharding of the data.
 """
 
-from __future__ import annotations
-
 import functools
 from types import MethodType
 from typing import Any

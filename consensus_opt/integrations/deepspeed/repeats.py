@@ -4,8 +4,6 @@ Each reentrant activation checkpoint runs a backward pass of its own. A paramete
 them share therefore gets several gradients, and no rank knows in advance which one is the last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

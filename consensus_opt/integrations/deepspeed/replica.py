@@ -1,7 +1,5 @@
 """Confines a DeepSpeed engine to the ranks of one worker: its gradients, shards and experts."""
 
-from __future__ import annotations
-
 import functools
 import os
 import weakref

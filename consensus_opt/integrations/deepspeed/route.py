@@ -5,8 +5,6 @@ Without ZeRO the exchange takes the place of the engine's all-reduce. Unlike oth
 communicates when it is set: DeepSpeed loads on all ranks together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds the part of each parameter's gradient that lies in this rank's ZeRO shard."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

@@ -5,8 +5,6 @@ continues from the master weights. Scripts evaluate an exponential moving averag
 model is computed from the master weights, so these take the new values while it is in place.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -104,7 +102,9 @@ class WrittenWeights:
     def find(self, dtype: torch.dtype) -> Writes:
         """Return the writes to weights of this dtype; none where the script wrote masters too."""
         masters, found = [master.data for master in self._masters()], []
-        if not masters or not all(map(torch.equal, self._sums, map(torch.sum, masters))):
+        if not masters or not all(
+            map(torch.equal, self._sums, map(torch.sum, masters), strict=False)
+        ):
             return []
         before = [master.clone() for master in masters]
         self._copy_to_masters()

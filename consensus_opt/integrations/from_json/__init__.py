@@ -1,9 +1,7 @@
 """Methods from DeepSpeed's ``"consensus"`` block, a configuration file or a command line."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 from consensus_opt.methods import Method
 from consensus_opt.methods.description.calls import RECIPES
@@ -11,7 +9,7 @@ from consensus_opt.methods.description.reading import read_method
 
 __all__ = ["RECIPES", "method_from_json"]
 
-MethodLike: TypeAlias = str | dict[str, Any] | Method
+MethodLike = str | dict[str, Any] | Method
 
 
 def method_from_json(settings: Mapping[str, Any] | str) -> Method:

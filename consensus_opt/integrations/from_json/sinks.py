@@ -1,7 +1,5 @@
 """The sinks of a configuration, whose paths may depend on a rank that is not known at first."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A replacement for ``horovod.torch``; whatever it does not define is Horovod's own."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """The ``Engine`` of a Horovod job: parameter names, the current transport, outside writes."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Checks the arguments of ``DistributedOptimizer`` that configure Horovod's own all-reduce."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from consensus_opt.backends.horovod import hvd

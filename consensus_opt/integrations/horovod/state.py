@@ -5,8 +5,6 @@ the method's state may refer to the previous weights. That state is reset if the
 written after the last step, and the optimizer's state was not loaded since that step.
 """
 
-from __future__ import annotations
-
 import copy
 import io
 import sys

@@ -1,7 +1,5 @@
 """The recipes by their names, and the shortest call of one that makes a given method."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from dataclasses import fields
@@ -14,7 +12,7 @@ from consensus_opt.methods.schedules import LrPower
 RECIPES: dict[str, Callable[..., Method]] = {
     name: value
     for name, value in vars(recipes).items()
-    if inspect.isfunction(value) and value.__annotations__.get("return") == "Method"
+    if inspect.isfunction(value) and value.__annotations__.get("return") is Method
     if not name.startswith("_")
 }
 
@@ -54,7 +52,7 @@ def as_call(method: Method) -> str:
 def _attempt(recipe: Callable[..., Method], arguments: dict[str, Any]) -> Method | None:
     try:
         return recipe(**arguments)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
 
 

@@ -1,7 +1,5 @@
 """Makes the method of a description, wherever that comes from."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import suppress

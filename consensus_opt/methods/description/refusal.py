@@ -1,7 +1,5 @@
 """What is wrong with a description, in fields, and the one place that words it."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager

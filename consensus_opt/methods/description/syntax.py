@@ -4,8 +4,6 @@ One small grammar covers calls, JSON and YAML's inline form. A word needs no quo
 take them away, and because ``1bit``, ``1/32`` and ``torus:4`` are values to whoever types them.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ So a new argument or component needs no code here. The ranges of values are left
 constructors, which check them for Python's callers too.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys
@@ -197,7 +195,7 @@ def verbatim(value: Any) -> Any:
         kind = attrgetter(path)(sys.modules[module])
         arguments = dict(value["params"].items())
         is_allowed = _is_optimizer(kind) or kind.__dataclass_params__.frozen
-    except (AttributeError, ImportError, KeyError):
+    except AttributeError, ImportError, KeyError:
         is_allowed = False
     if not (is_allowed and isinstance(kind, type)):
         reason = f"{path} has to be a frozen dataclass of {module}, which has to be imported"

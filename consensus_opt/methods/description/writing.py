@@ -4,8 +4,6 @@ A class of the script is ``{"type": "module:Class", "params": {...}}``. A functi
 that makes the outer optimizer, is only named.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

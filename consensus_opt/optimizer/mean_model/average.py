@@ -5,8 +5,6 @@ exponential moving average of the parameters. They are averaged where ranks diff
 alone elsewhere, so that a frozen base is never sent.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext

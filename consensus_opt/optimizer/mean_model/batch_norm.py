@@ -5,12 +5,10 @@ mean model needs some. The *average* over the workers is free, and close where t
 close; *recomputed* ones are those of the mean model itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -64,7 +62,7 @@ class Recompute:
         _average(layers, seen, counts, transport)
 
 
-Buffers: TypeAlias = str | Recompute
+Buffers = str | Recompute
 """``"average"``, ``"local"``, or ``Recompute(batches)``."""
 
 

@@ -1,7 +1,5 @@
 """Which buffers have a mean over the workers (contract C11)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -10,8 +10,6 @@ zero. A script's ``synchronize()``, the measures of sharpness and nodes that joi
 always get the exact mean.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import compress
 from typing import NamedTuple

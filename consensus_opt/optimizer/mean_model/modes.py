@@ -4,8 +4,6 @@ A merge that such a module made with one set of weights cannot be undone with an
 are swapped in training mode only, and the module's mode is then restored (contract C11).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Scales each layer to a Frobenius norm of 1, as DPPF's paper does before it measures sharpness."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A worker's own values, copied while the mean model is in their place (contract C11)."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager

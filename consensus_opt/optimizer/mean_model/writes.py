@@ -1,7 +1,5 @@
 """Detects the user's writes to the mean model, so that nothing is undone silently (C11)."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterator

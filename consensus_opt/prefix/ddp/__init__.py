@@ -5,8 +5,6 @@ DDP. So each new DDP gets ours at once, and later registrations are redirected t
 bucket arrives, our hook chooses how to average over all ranks.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress

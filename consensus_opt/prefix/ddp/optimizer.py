@@ -4,8 +4,6 @@ A DDP averages over all ranks until a hidden optimizer steps its parameters. So 
 one all-reduce, but a script whose updates we cannot take over never trains without any averaging.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any, cast

@@ -4,8 +4,6 @@ Its constructor broadcasts the weights, and it averages the gradients of the fir
 before a hidden optimizer can take over.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``consensus-opt run`` under DeepSpeed: takes over the calls of ``deepspeed.initialize``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Creates a script's engine with a ``"consensus"`` block, unless its configuration has one."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any

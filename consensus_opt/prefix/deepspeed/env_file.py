@@ -7,8 +7,6 @@ Both libraries take the file's path from ``DS_ENV_FILE``. The copy has no name i
 nothing is left even if the command is killed.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import tempfile

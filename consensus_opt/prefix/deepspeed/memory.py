@@ -6,8 +6,6 @@ the main memory that the ranks of a node share. If only a worker of all ranks fi
 as without the prefix.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ If the workers meet in every step and the round trip is negligible, it is that v
 message then leaves before the round does. Otherwise it comes late, as all other norms do.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from functools import cache

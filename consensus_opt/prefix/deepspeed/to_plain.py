@@ -6,8 +6,6 @@ they hold the same values. The job ends before its first update, by which time a
 have loaded.
 """
 
-from __future__ import annotations
-
 import inspect
 import shutil
 import sys

@@ -5,8 +5,6 @@ itself converts them: for a moment the masters point to the common values, and i
 weights. At ZeRO stages 1 and 2 that is a collective call of a worker's ranks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any

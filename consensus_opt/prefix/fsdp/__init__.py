@@ -5,8 +5,6 @@ function before they start. A model stays plain HSDP until a hidden optimizer st
 (``optimizer.py``). So a script that we cannot take over never trains without averaging.
 """
 
-from __future__ import annotations
-
 import sys
 from datetime import timedelta
 from functools import partial

@@ -6,10 +6,8 @@ them with trained ones, and their all-gathers should stay off the slow link. At 
 is open which will happen, so a group of frozen parameters may be sharded a second time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -18,7 +16,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt.rounds.engine import Engine
 
-Construct: TypeAlias = Callable[[Any, dict[str, Any]], None]
+type Construct = Callable[[Any, dict[str, Any]], None]
 """Gets a group and the arguments of ``FSDPParamGroup.__init__``, which it calls with replicas."""
 _SETTINGS = (
     "modules",

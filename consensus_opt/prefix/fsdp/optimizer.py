@@ -4,8 +4,6 @@ The parameters keep their hybrid mesh, so the script's clipping and checkpoints 
 FSDP's groups of parameters forget the other replicas, and then act as ``fsdp.consensus()`` expects.
 """
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 import torch
@@ -17,7 +15,6 @@ from torch.optim import Optimizer
 from consensus_opt.backends.gradients.autograd import is_in_backward
 from consensus_opt.integrations.fsdp import FullyShardedEngine, transport_along
 from consensus_opt.integrations.fsdp_gradients import (
-    divide_factor,
     keep_divide_factor,
     parameter_groups,
 )

@@ -4,8 +4,6 @@ One that the script updates between its steps reads the common model, and stays 
 updates inside the training pass, or inside the optimizer, follows the worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Any
 

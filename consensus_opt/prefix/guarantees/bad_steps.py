@@ -9,8 +9,6 @@ Until a step is healthy again the ranks wait for each other's word, as they do i
 a scaler that has to halve its scale several times loses only two steps for each.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

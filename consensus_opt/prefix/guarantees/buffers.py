@@ -5,8 +5,6 @@ send buffers only while they differ. Each checksum covers another section of a l
 that has written a buffer waits for the next checksums, so a write on all ranks has no such delay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator
 from typing import Any
 

@@ -5,8 +5,6 @@ model that the script copies, pickles or compiles with TorchScript. But it adds 
 each layer. So it is suspended during a call, whose end a temporary hook on the module reports.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Iterator

@@ -4,13 +4,11 @@ All ranks start and read them in the same steps, so they draw the same conclusio
 The host never waits for a GPU to start one: a thread does that.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -22,11 +20,11 @@ from consensus_opt.optimizer.views import Workers
 from consensus_opt.transports.tensors import start_copy_to_host
 from consensus_opt.transports.transport import Pending
 
-Connect: TypeAlias = Callable[[], BackendTransport]
+type Connect = Callable[[], BackendTransport]
 """Returns a new transport over all ranks; collective."""
-Message: TypeAlias = Callable[[], Tensor]
+type Message = Callable[[], Tensor]
 """Waits for a message, and returns its result on the CPU."""
-_Started: TypeAlias = tuple[Pending, Tensor]
+type _Started = tuple[Pending, Tensor]
 
 
 class Report(NamedTuple):
@@ -47,10 +45,11 @@ def connect_watched(workers: Workers, connect: Connect) -> BackendTransport:
     levels = [
         each for each in (workers.shards, *workers.context.transport.levels()) if each.size > 1
     ]
-    if not levels or not all(isinstance(each, TorchTransport) for each in levels):
+    of_torch = [each for each in levels if isinstance(each, TorchTransport)]
+    if not levels or len(of_torch) < len(levels):
         return connect()  # it goes through Horovod, which notices that itself
     with workers.context.guard.hold():
-        return connect_beside(levels, connect)
+        return connect_beside(of_torch, connect)
 
 
 class Channel:

@@ -1,7 +1,5 @@
 """Observes the collective calls that the script makes on each of its groups of ranks."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@ That is no collective call, so one rank may do it alone. The worker's own weight
 next training pass, bitwise, and with the script's writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """Decides from the ranks' reports that the rule cannot hold, and repairs what has parted."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, Protocol
 

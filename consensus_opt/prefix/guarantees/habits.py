@@ -4,8 +4,6 @@ Each place in the script counts by itself. So a save gets the mean beside a teac
 rank logs cannot make it decide otherwise than the rest in an evaluation that all of them run.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import traceback

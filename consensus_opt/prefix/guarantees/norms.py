@@ -5,8 +5,6 @@ the root mean square of those norms, and get it once. So a logged curve is only 
 on one rank stands out in it as it does in DDP's. Each line of the script has a curve of its own.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import zlib

@@ -1,7 +1,5 @@
 """Finds the habits of a script that need averaged gradients, and that local steps cannot serve."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ It is a call of a module in training mode that records gradients, and lasts unti
 Any other use counts once a gradient has come back through it, and a step has followed.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 from weakref import ref

@@ -4,8 +4,6 @@ The training pass and the optimizer see the worker's weights. Every other read s
 model. A write reaches both.
 """
 
-from __future__ import annotations
-
 import threading
 import warnings
 from collections.abc import Callable, Collection, Iterator

@@ -1,7 +1,5 @@
 """Starts the common model of an optimizer, if the job can have one."""
 
-from __future__ import annotations
-
 from quantiphy import Quantity
 
 from consensus_opt.backends import memory

@@ -4,8 +4,6 @@ Training does not read them, so each rank keeps its own. Their mean travels in t
 difference from the last mean. So statistics that never change, as of a frozen layer, stay exact.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -32,7 +30,7 @@ class _Slot(NamedTuple):
         """Return the buffer, unless it has changed its size or cannot be written."""
         try:
             found: Tensor | None = self.module._buffers[self.name]  # faster than getattr
-        except (KeyError, AttributeError):  # TorchScript raises the latter
+        except KeyError, AttributeError:  # TorchScript raises the latter
             return None
         is_usable = found is not None and found.numel() == self.size and not found.is_inference()
         return found if is_usable else None
@@ -73,7 +71,9 @@ class Statistics:
         """Return all values in one vector, in fp32 or wider; a missing buffer counts as zeros."""
         buffers = [slot.buffer() for slot in self._slots]
         device = next((each.device for each in buffers if each is not None), torch.device("cpu"))
-        values = torch.cat(list(map(partial(_as_vector, device), buffers, self._sizes))).detach()
+        values = torch.cat(
+            list(map(partial(_as_vector, device), buffers, self._sizes, strict=True))
+        ).detach()
         return values.to(torch.promote_types(values.dtype, torch.float32))
 
     def note(self) -> None:

@@ -1,7 +1,5 @@
 """Runs a script's hooks for the end of a step after ours, where they get the common model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -5,8 +5,6 @@ steps later. All that the ranks must do together follows from reports: skipping 
 buffers, and falling back on identical workers.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections import Counter, deque
 from collections.abc import Callable

@@ -4,8 +4,6 @@ In those gaps the weights have a subclass with a ``__torch_function__``, and so 
 script takes of them. A pass or a step gets plain parameters, and so costs what it always does.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Iterable
 from contextlib import suppress

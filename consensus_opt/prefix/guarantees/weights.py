@@ -1,7 +1,5 @@
 """The tensors with which a model computes, and into which the common model is written."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -5,8 +5,6 @@ An operation in place is repeated on either, so a mask, a clamp or a decay is ex
 same values. No recording is trusted: it has to reproduce what the script has left in place.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Collection, Iterator
 from functools import cache

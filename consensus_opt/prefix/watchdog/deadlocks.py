@@ -5,8 +5,6 @@ not begun. None can then be the first to go on. So it does not matter how slow a
 rank is, or at which moments the ranks were looked at.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A group's sequence number also counts ``send`` and ``recv``, so it differs betwe
 made the same progress. The recorder has the numbers by which collectives are matched.
 """
 
-from __future__ import annotations
-
 import json
 import linecache
 import re
@@ -27,7 +25,7 @@ from consensus_opt.prefix.guarantees.collectives import (
 _NEEDS_ALL = re.compile("barrier|(all_reduce|all_gather|reduce_scatter).*")
 _MAY_NEED_SOME = re.compile("broadcast|reduce|gather|scatter|all_to_all.*")
 _RECORDERS = ("_dump_fr_trace_json", "_dump_nccl_trace_json")
-"""Those of gloo, which older releases of torch lack, and of NCCL."""
+"""Those of gloo and of NCCL."""
 
 
 def begun(calls: ScriptCollectives) -> dict[str, dict[str, int]]:

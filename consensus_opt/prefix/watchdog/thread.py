@@ -5,8 +5,6 @@ job's store where it is, what it waits for and what it has begun, and reads what
 said.
 """
 
-from __future__ import annotations
-
 import json
 import linecache
 import os

@@ -4,8 +4,6 @@ It runs a ``Check``, adopts the result, and aligns the ranks' parameters. A stre
 the check, and sends it with its payload.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any, NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """Collective calls by which ranks agree on which tensors they send, and in what order."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ A check sends messages in ``start``, ``wait`` and ``end``, and returns or raises
 streamed round the first three run in the background with the payload; see ``streaming/``.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Sequence

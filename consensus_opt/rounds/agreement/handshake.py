@@ -5,8 +5,6 @@ is averaged. Its header carries hashes of that. All ranks gather all headers, so
 same verdict; only where hashes differ do they gather the descriptions too, to name the difference.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

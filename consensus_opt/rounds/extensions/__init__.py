@@ -1,7 +1,5 @@
 """Hooks that methods add to steps and rounds, one extension per file."""
 
-from __future__ import annotations
-
 from consensus_opt.methods import Method
 from consensus_opt.rounds.extensions.control_variates import ControlVariates
 from consensus_opt.rounds.extensions.drift import DriftMeter

@@ -8,10 +8,8 @@ Source: Karimireddy et al., "SCAFFOLD: Stochastic Controlled Averaging for Feder
 2020. Gradients are averaged over the local steps (their option II).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -23,7 +21,7 @@ from consensus_opt.rounds.state import Changes, State
 from consensus_opt.transports.buckets import Buckets
 
 VARIATE, MEAN, STEPS = "control_variate", "gradient_mean", "gradient_steps"
-Variates: TypeAlias = dict[Tensor, dict[str, Any]]
+type Variates = dict[Tensor, dict[str, Any]]
 """For each parameter, the entries that this extension has in the optimizer's state."""
 
 

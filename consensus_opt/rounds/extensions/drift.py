@@ -1,7 +1,5 @@
 """Measures the drift, which is the unit of DPPF's radius."""
 
-from __future__ import annotations
-
 from consensus_opt.errors import PeerError
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions.extension import Extension

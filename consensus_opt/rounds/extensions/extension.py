@@ -4,8 +4,6 @@ Their hooks run in this order: ``before_step``, ``before_update``, ``after_updat
 ``before_round``, ``after_round``, ``after_step``. With ``mix_first``, a round precedes the update.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

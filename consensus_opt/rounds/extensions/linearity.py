@@ -11,8 +11,6 @@ The fit is not possible with ZeRO, sparse gradients or half-precision weights. T
 ``betas`` or ``eps`` decides.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import numpy as np

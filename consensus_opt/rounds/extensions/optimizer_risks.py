@@ -1,7 +1,5 @@
 """Looks for the optimizers and numbers of workers with which streaming loses accuracy."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from consensus_opt.rounds.context import Context

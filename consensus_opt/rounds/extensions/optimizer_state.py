@@ -6,8 +6,6 @@ exchanges as the parameters, by the topology's own weights: the negative weights
 gossip could make second moments negative, and Adam takes their square root.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

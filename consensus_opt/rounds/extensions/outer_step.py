@@ -1,7 +1,5 @@
 """The outer step of DiLoCo and SlowMo: the change since the last round is the pseudo-gradient."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -11,8 +11,6 @@ Source: Lin et al., "Quasi-Global Momentum: Accelerating Decentralized Deep Lear
 Heterogeneous Data", ICML 2021, with its mu = beta.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -18,8 +18,6 @@ Settings are rescaled only while the update runs. Schedulers, logs and checkpoin
 own, so that nothing can be rescaled twice.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -27,7 +25,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from torch import Tensor
-from torch.optim import Adam, AdamW, RMSprop
+from torch.optim import RMSprop
 
 from consensus_opt.log import LOG
 from consensus_opt.methods import tuning

@@ -8,8 +8,6 @@ norm must be one of the optimizer's settings, or the same in otherwise different
 LAMB, and LARC around an adaptive optimizer, are adaptive and need their rescaling.
 """
 
-from __future__ import annotations
-
 import gc
 import re
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """The curves that a trainer's own loggers get, which take nothing but numbers."""
 
-from __future__ import annotations
-
 from consensus_opt.rounds.monitoring.run_log import RunLog, latest_logs
 
 

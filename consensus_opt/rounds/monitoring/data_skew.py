@@ -15,8 +15,6 @@ Workers that are apart have other gradients even on the same data, and those dra
 Data that differ keep them apart. So nothing is certain while their distance keeps falling.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections import deque

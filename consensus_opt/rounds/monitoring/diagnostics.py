@@ -1,7 +1,5 @@
 """Detects misconfiguration that only shows when workers train, and warns once of each."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any

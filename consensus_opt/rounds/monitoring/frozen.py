@@ -3,12 +3,10 @@
 No round averages them. Each header has a sketch of a few of them, which the ranks compare.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -21,7 +19,7 @@ _TENSORS, _VALUES = 8, 256
 """A sketch covers so many tensors, and so many values of each."""
 _ROUNDING = 2.0
 """Sketches may differ by so many units in the last place, which undoing a merge leaves behind."""
-_Slot: TypeAlias = tuple[Mapping[str, Any], str]
+type _Slot = tuple[Mapping[str, Any], str]
 """Where a parameter is looked up each time, because scripts and FSDP replace it."""
 
 

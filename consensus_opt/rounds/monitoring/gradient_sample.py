@@ -4,8 +4,6 @@ If it is the same on all workers, the script still all-reduces its gradients, an
 not claim that those bytes were saved.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import torch

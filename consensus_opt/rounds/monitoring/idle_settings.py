@@ -1,7 +1,5 @@
 """Warns of settings that will do nothing."""
 
-from __future__ import annotations
-
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.monitoring.job import one_worker_warning
 from consensus_opt.rounds.state import State

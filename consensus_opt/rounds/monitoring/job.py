@@ -1,7 +1,5 @@
 """Describes a job to the log in plain values, which need no optimizer."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """``Monitor`` passes the events of an optimizer on to telemetry, the log and warnings."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -62,7 +60,7 @@ class Monitor:
         self.data_skew = data_skew.DataSkew()
         self.risk = Risk.NONE
         self.checks_unaveraged = True
-        self._norms = Named()
+        self._norms: Named = {}
         self._first: RoundRecord | None = None  # the exchanges so far of a round that repeats them
         self._limited = 0  # the control's count of limited steps, after the last exchange
         # Unlike atexit, this also runs at the end of a process that multiprocessing has forked.
@@ -70,7 +68,7 @@ class Monitor:
 
     def start(self, context: Context, state: State) -> None:
         """Check the settings in the first step, and in the first one after a load."""
-        self._norms = unaveraged.norms(context) if self.checks_unaveraged else Named()
+        self._norms = unaveraged.norms(context) if self.checks_unaveraged else {}
         self._limited = state.steering.limited
         self.start_log(context, state)
         idle_settings.check_workers(context)

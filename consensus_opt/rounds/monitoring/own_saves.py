@@ -5,8 +5,6 @@ resume. The warning comes only if the model is in evaluation mode, as after a va
 some workers do not make that call.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any
 

@@ -4,8 +4,6 @@ With each of them, streaming has ended above DDP's loss (docs/results.md). A ran
 names it in its next header, so all ranks learn of it in the same round.
 """
 
-from __future__ import annotations
-
 import math
 from enum import IntEnum
 

@@ -3,8 +3,6 @@
 The log takes plain values, so that it serves a DDP hook as well as an optimizer.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import sys

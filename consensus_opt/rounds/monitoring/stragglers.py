@@ -1,7 +1,5 @@
 """Finds a worker that keeps the others waiting, from the step times in the records."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The five lines of the summary, as pure functions of a run's totals."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import median
 from typing import NamedTuple

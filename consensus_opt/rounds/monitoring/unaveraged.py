@@ -1,7 +1,5 @@
 """Finds what changes in training, and what no round averages (contracts C10, C11)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import compress
 

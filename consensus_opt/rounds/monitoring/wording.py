@@ -1,7 +1,5 @@
 """The start line, and the words that the log's lines share."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from quantiphy import Quantity

@@ -3,8 +3,6 @@
 Saved state is used wherever it is still valid; what is left out gets a warning.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import re

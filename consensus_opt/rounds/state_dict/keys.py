@@ -1,7 +1,5 @@
 """Which parameter a saved value belongs to: ``"POSITION (SHAPE) (STRIDES) = NAME"``."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
@@ -43,7 +41,7 @@ class Keys:
 
     def load(self, saved: Mapping[str, Any]) -> Values:
         """Return copies of saved values by parameter, in the memory format that it has now."""
-        values = Values()
+        values: Values = {}
         for key, value in saved.items():
             parameter = self._held.get(self._position(key))
             tuples = re.findall(r"\((.*?)\)", key)[:2]

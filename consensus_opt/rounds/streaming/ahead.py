@@ -6,8 +6,6 @@ show that others sent an invalid round, it sends a dummy payload of the agreed l
 message is matched. All ranks discard the result, and raise the check's error or repeat the round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple

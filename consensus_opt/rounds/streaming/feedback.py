@@ -7,8 +7,6 @@ The reference copy must be bitwise identical on all ranks. So each header has a 
 the workers rebuild it if the checksums differ.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

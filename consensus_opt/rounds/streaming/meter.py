@@ -4,8 +4,6 @@ A rank sketches a sample of its parameters, and the change of that sample in its
 sample consists of short contiguous runs in all tensors, which a GPU gathers in a few kernels.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What a streamed round sends. It follows from the readings so far, and needs no message."""
 
-from __future__ import annotations
-
 from consensus_opt.compression.parameters import model_compressor
 from consensus_opt.compression.parameters.model import Probe, Runs
 from consensus_opt.compression.parameters.plain import Part

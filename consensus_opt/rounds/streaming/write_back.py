@@ -1,7 +1,5 @@
 """How a streamed round reads one part, and adds its differences from the average to it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import chain, groupby
 

@@ -14,8 +14,6 @@ tells all ranks to rebuild the reference.
 A series becomes routine after 3 writes if they are 4 steps apart, and after 24 if they are 7 apart.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Runs a plan on one rank, under each engine and framework, with that engine's own checkpoints."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial

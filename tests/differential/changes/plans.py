@@ -1,7 +1,5 @@
 """Jobs that change their method at drawn steps, and what each of their steps has to compute."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Checks that need an engine and no drawn plan; they run in the same jobs as the plans."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Each change and each step is compared with the plain references, and the resumed
 that went on. ``CONSENSUS_OPT_LONG=1`` draws many more plans.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from itertools import pairwise
 from pathlib import Path

@@ -5,8 +5,6 @@ torchrun --nproc-per-node 4 -m tests.differential.changes.worker FOLDER ENGINE:S
 The name of a scenario may take the place of a seed.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import warnings

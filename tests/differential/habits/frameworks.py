@@ -1,7 +1,5 @@
 """Scripts with drawn habits for Trainer and Lightning, which own the loop."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """How the users of each library wrap a model, take a step, and read or load the weights."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """The training loop of a script with drawn habits, which relies on all that DDP guarantees."""
 
-from __future__ import annotations
-
 import copy
 import math
 from contextlib import nullcontext

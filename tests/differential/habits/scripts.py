@@ -3,8 +3,6 @@
 Nothing in this file, in ``libraries.py``, ``loop.py`` or ``frameworks.py`` imports the package.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 ``CONSENSUS_OPT_LONG=1`` draws many more.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from tempfile import TemporaryDirectory
 from typing import Any

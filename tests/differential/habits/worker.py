@@ -3,8 +3,6 @@
 torchrun --nproc-per-node 4 -m tests.differential.habits.worker FOLDER ENGINE:SEED...
 """
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import sys

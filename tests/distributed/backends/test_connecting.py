@@ -1,7 +1,5 @@
 """What a job is told at its start, and if a backend fails. GPUs and NCCL's errors are simulated."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import time

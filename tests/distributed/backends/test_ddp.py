@@ -1,7 +1,5 @@
 """DistributedDataParallel averages gradients inside a worker alone, wherever it is in the model."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 from functools import partial

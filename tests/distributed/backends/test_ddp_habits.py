@@ -1,7 +1,5 @@
 """Wherever a script makes its DDP and however it uses it, gradients stay inside a worker."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import pickle

@@ -1,7 +1,5 @@
 """A rank that dies or stops while a new method connects is named, also if it hosts the store."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ The others raise an error that names it within the timeout; a state that was bei
 there, and the one before it still loads. A rank that goes on in time changes nothing.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

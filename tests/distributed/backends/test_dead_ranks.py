@@ -1,7 +1,5 @@
 """A rank that dies, stops, fails or sleeps: the others raise an error that names it (C9)."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """``process_groups.nccl`` against the constructor of torch's NCCL backend; no GPU is needed."""
 
-from __future__ import annotations
-
 import ast
 from datetime import timedelta
 from inspect import Parameter, Signature

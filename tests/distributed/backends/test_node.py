@@ -3,8 +3,6 @@
 The ranks have a default process group, which stands for the job's backend and for the script's own.
 """
 
-from __future__ import annotations
-
 import os
 import time
 import warnings
@@ -401,7 +399,7 @@ def replace_equal_gradients(rank: int) -> bool:
     for p, gradient in zip(model.parameters(), clamped, strict=True):
         p.grad = gradient.clone()
     optimizer.step()
-    return all(map(torch.equal, (p.grad for p in model.parameters()), clamped))
+    return all(map(torch.equal, (p.grad for p in model.parameters()), clamped, strict=True))
 
 
 def test_gradients_that_three_ranks_replace_alike_stay_bitwise_identical() -> None:

@@ -1,7 +1,5 @@
 """Groups of the package's own come about whatever groups the user's program has made before."""
 
-from __future__ import annotations
-
 import gc
 import time
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """A job ends soon after its last line, and after Ctrl-C."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """examples/imagenet.py under torchrun; in the first attempt, rank 1 is killed after an epoch."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

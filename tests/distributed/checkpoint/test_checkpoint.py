@@ -1,7 +1,5 @@
 """Saved states are whole or not there; they load with the same bits, or by rule elsewhere."""
 
-from __future__ import annotations
-
 import copy
 import io
 import re

@@ -1,7 +1,5 @@
 """What ``checkpoint.save`` wrote, ``load`` reads; and a frozen base is written once."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 from argparse import Namespace

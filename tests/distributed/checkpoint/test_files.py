@@ -1,7 +1,5 @@
 """A save keeps what ``torch.save`` keeps, on any mount, and a load names a damaged file."""
 
-from __future__ import annotations
-
 import os
 import stat
 import time

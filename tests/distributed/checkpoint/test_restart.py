@@ -1,7 +1,5 @@
 """A job whose worker was killed restarts from the last state and ends with the same bits."""
 
-from __future__ import annotations
-
 import io
 from contextlib import redirect_stdout
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A save over an earlier one leaves one whole checkpoint, and a load never mixes the two."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import nullcontext
 from itertools import product

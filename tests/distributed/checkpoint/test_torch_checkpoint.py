@@ -1,7 +1,5 @@
 """torch.distributed.checkpoint saves workers that differ, and its own steps do not count."""
 
-from __future__ import annotations
-
 import warnings
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """``consensus-opt check`` under each launcher, behind a known link, and where ranks cannot meet."""
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

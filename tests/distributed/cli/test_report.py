@@ -1,7 +1,5 @@
 """``report`` on the records of real ranks: two nodes that share a file, and a resume."""
 
-from __future__ import annotations
-
 import copy
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Identical workers check that they are identical, under DDP and its hook, on four ranks."""
 
-from __future__ import annotations
-
 import copy
 from functools import partial
 from typing import Any

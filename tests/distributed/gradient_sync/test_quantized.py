@@ -1,7 +1,5 @@
 """``quantized_gradients()`` in the communication hook of DistributedDataParallel, on four ranks."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import inspect

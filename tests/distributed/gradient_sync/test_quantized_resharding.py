@@ -1,7 +1,5 @@
 """Residuals that were saved for another cut of their gradients, on three nodes of two ranks."""
 
-from __future__ import annotations
-
 import warnings
 from contextlib import nullcontext
 from typing import Any
@@ -37,7 +35,7 @@ def two_steps(exchange: Exchange) -> Tensor:
     means = []
     for _ in range(2):
         flats = [torch.randn(sum(g.size for g in each), generator=random) for each in BUCKETS]
-        for pending in list(map(exchange.start, flats, BUCKETS)):
+        for pending in list(map(exchange.start, flats, BUCKETS, strict=True)):
             pending.wait()
         means += flats
     return torch.cat(means)

@@ -1,7 +1,5 @@
 """What a step of quantized gradients waits for."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch.distributed.device_mesh import init_device_mesh

@@ -3,8 +3,6 @@
 The oracle is the same training with two unsharded replicas, each on the batches of its two ranks.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 from collections.abc import Callable, Sequence

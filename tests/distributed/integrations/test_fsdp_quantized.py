@@ -3,8 +3,6 @@
 The oracle is a twin without consensus, whose shards of the gradients go through the reference.
 """
 
-from __future__ import annotations
-
 import functools
 import tempfile
 from collections.abc import Callable

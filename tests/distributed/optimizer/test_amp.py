@@ -3,8 +3,6 @@
 The oracle is two bare optimizers, each with a GradScaler of its own, averaged by hand.
 """
 
-from __future__ import annotations
-
 import functools
 import warnings
 from itertools import product

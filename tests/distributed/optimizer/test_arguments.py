@@ -1,7 +1,5 @@
 """Wrong arguments fail where they are given, and say what is allowed and what to write."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

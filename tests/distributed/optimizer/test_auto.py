@@ -1,7 +1,5 @@
 """``auto()`` on real ranks. Where a decision is asserted, its measurements are given."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count, pairwise, product

@@ -1,7 +1,5 @@
 """Optimizers that call their closure: a step is at most one round, whatever they evaluate."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 from typing import Any

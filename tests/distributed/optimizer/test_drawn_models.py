@@ -1,7 +1,5 @@
 """Models with features drawn by a seed, against a bare twin that is averaged by name, by hand."""
 
-from __future__ import annotations
-
 import copy
 import random
 import warnings

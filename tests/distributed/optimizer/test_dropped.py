@@ -1,7 +1,5 @@
 """An optimizer that is dropped leaves no thread, file descriptor or process group."""
 
-from __future__ import annotations
-
 import gc
 import os
 import time

@@ -3,8 +3,6 @@
 One job of four ranks runs all checks; each asserts on every rank.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 The oracle is two bare optimizers with one loop each, averaged by hand.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -5,8 +5,6 @@ ended answers with the model that it has. R130 to R132 are cases of the list of 
 data loops.
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What people wrap around a model works beside consensus, before and after a first round."""
 
-from __future__ import annotations
-
 import copy
 import io
 import multiprocessing

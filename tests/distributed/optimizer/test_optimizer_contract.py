@@ -1,7 +1,5 @@
 """A world of one worker is the inner optimizer bit for bit; among two, its steps stay its own."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import io

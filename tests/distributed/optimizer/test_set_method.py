@@ -1,7 +1,5 @@
 """``set_method()`` beside the numbers that ``tests/differential/changes`` compares."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import logging

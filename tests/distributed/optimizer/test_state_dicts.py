@@ -1,7 +1,5 @@
 """The optimizer's state dict: loaded on other ranks, in other dtypes, and by fused optimizers."""
 
-from __future__ import annotations
-
 import copy
 import io
 from typing import Any

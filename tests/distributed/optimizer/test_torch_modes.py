@@ -4,8 +4,6 @@ It does not follow ``torch.set_default_device``: on the meta device, which holds
 that did would fail. And what is laid out in ``torch.inference_mode()`` can be trained after it.
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import torch

@@ -4,8 +4,6 @@ The oracle is two bare optimizers that are averaged by hand after each second st
 under Horovod's interface are in test_horovod.py.
 """
 
-from __future__ import annotations
-
 import copy
 import pickle
 from collections.abc import Callable, Iterable

@@ -3,8 +3,6 @@
 The transports here are real ones that also write down what they are asked for.
 """
 
-from __future__ import annotations
-
 import copy
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """What wrapping does to a model: the initial broadcast, and tensors that keep their storage."""
 
-from __future__ import annotations
-
 import pytest
 
 from consensus_opt import (

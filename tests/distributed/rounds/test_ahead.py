@@ -3,8 +3,6 @@
 Four ranks are four workers, two nodes of two ranks, or two replicas of two shards.
 """
 
-from __future__ import annotations
-
 import tempfile
 import threading
 import warnings

@@ -1,7 +1,5 @@
 """Rounds on real ranks: their result, their bytes, subgroups and several optimizers."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import torch.distributed as dist

@@ -1,7 +1,5 @@
 """Control of the consensus distance on ranks: all decide alike, also after a checkpoint."""
 
-from __future__ import annotations
-
 import io
 import math
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """What every rank computes for itself is the same on all of them, and as in stacked workers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

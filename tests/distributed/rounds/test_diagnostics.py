@@ -1,7 +1,5 @@
 """What no rank can see alone is told once: replicas that never part, learning rates that do."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterable
 from typing import Any

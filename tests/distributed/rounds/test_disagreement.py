@@ -1,7 +1,5 @@
 """Ranks that differ: an error on every rank that names ranks and difference, and no hang."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

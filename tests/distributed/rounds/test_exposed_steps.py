@@ -1,7 +1,5 @@
 """Exposed steps on real ranks under DDP."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor, nn

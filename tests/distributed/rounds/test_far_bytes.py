@@ -1,7 +1,5 @@
 """What crosses the link outside of the steps, in copies of the model, as the sockets count it."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from pathlib import Path
@@ -120,7 +118,7 @@ def prefixed(rank: int, text: str) -> Counts:
 
     with wire.phase("a start from different seeds"):
         model, _ = start(rank)
-    assert all(map(torch.equal, model.parameters(), network(0).parameters()))
+    assert all(map(torch.equal, model.parameters(), network(0).parameters(), strict=True))
     with wire.phase("the start"):
         model, optimizer = start(0)
     with wire.phase("the first step"):

@@ -3,8 +3,6 @@
 None of their libraries could read a fake tensor, so a message that is not staged fails.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from functools import partial

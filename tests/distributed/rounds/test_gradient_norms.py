@@ -1,7 +1,5 @@
 """phi^2, the mean squared norm of gradients, of two real ranks, against norms by hand."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Calls that break off in the middle, come from the wrong place, or whose telemetry fails."""
 
-from __future__ import annotations
-
 import json
 import math
 import signal

@@ -1,7 +1,5 @@
 """Real ranks follow ``max_bytes="link"``. Their bytes are real, and their seconds are given."""
 
-from __future__ import annotations
-
 import copy
 import warnings
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The script has a collective call of its own in each step, so a rank that is out of step deadlocks.
 """
 
-from __future__ import annotations
-
 import copy
 import warnings
 from functools import cache

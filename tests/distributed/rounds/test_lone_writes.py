@@ -1,7 +1,5 @@
 """What one rank writes alone moves the ranks of its node no further apart than under DDP."""
 
-from __future__ import annotations
-
 import warnings
 from typing import Any
 

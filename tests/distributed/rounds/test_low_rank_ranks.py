@@ -1,7 +1,5 @@
 """Low-rank messages and long round trips on real ranks."""
 
-from __future__ import annotations
-
 import warnings
 from datetime import timedelta
 from functools import partial

@@ -3,8 +3,6 @@
 The oracle trains plain optimizers side by side and averages what all of them keep.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import product
 

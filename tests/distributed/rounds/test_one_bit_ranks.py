@@ -1,7 +1,5 @@
 """Real ranks send one bit a value as simulated workers do."""
 
-from __future__ import annotations
-
 import threading
 import warnings
 from functools import partial

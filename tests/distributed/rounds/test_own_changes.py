@@ -1,7 +1,5 @@
 """What workers derive from their own weights or gradients must not part them."""
 
-from __future__ import annotations
-
 import copy
 import io
 import warnings

@@ -1,7 +1,5 @@
 """Four processes and StackedTransport(4) follow the same trajectory, for every method."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Training that was stopped at any step and resumed in new processes gives the same bits (C8)."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

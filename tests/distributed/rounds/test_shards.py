@@ -3,8 +3,6 @@
 The oracle is the same training with whole replicas, as stacked workers in one process.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 import os

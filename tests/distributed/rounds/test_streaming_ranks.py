@@ -1,7 +1,5 @@
 """Real ranks run the recommended recipe as simulated workers do."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import torch.distributed as dist

@@ -1,7 +1,5 @@
 """What a round tells: records, the files they go to, and the profiler's ranges."""
 
-from __future__ import annotations
-
 import json
 import time
 from dataclasses import asdict, fields

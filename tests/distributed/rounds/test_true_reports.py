@@ -1,7 +1,5 @@
 """A summary claims only bytes that were saved; a warning is true, and comes during the run."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import warnings

@@ -1,7 +1,5 @@
 """Every topology works with any number of workers, also with one."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

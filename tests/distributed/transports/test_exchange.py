@@ -1,7 +1,5 @@
 """Messages between real ranks: chunks of any size give the same bits, and no second model."""
 
-from __future__ import annotations
-
 import hypothesis.strategies as st
 import torch
 from hypothesis import Phase, given, settings

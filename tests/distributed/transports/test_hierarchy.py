@@ -3,8 +3,6 @@
 The oracle is the same training with one rank for each node, as stacked workers.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

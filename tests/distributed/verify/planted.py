@@ -1,7 +1,5 @@
 """``verify`` with a planted fault: ``-m tests.distributed.verify.planted FAULT [OPTIONS]``."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """``consensus-opt verify`` passes under each launcher, and finds the faults of ``planted.py``."""
 
-from __future__ import annotations
-
 import re
 import sys
 

@@ -1,7 +1,5 @@
 """What the comparisons of ``verify`` let pass, also on a device that only calls itself a GPU."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Callable

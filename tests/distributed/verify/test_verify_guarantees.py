@@ -1,7 +1,5 @@
 """The rows of ``verify`` for the prefix find each broken guarantee; one job tries all of them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import replace

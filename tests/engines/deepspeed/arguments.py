@@ -3,8 +3,6 @@
 Results are what the engine did; what it should have done is in test_deepspeed.py.
 """
 
-from __future__ import annotations
-
 import json
 import warnings
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """What each of four ranks runs in the tests that no conversion, save or resume damages a tag."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext

@@ -1,7 +1,5 @@
 """What each rank runs in the tests of what people do with the files of a checkpoint."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import warnings

@@ -1,7 +1,5 @@
 """Jobs with DeepSpeed: checks of worker.py, and what ranks report."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What each rank runs in the tests of weights that are loaded without the optimizer's state."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What training with DeepSpeed should lead to: the same training without it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Under ZeRO, the backward pass exchanges quantized gradients; each check asserts on the ranks."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """``"method": "quantized_gradients"`` on four ranks; each check asserts on the ranks."""
 
-from __future__ import annotations
-
 import warnings
 from copy import deepcopy
 from itertools import accumulate, pairwise

@@ -1,7 +1,5 @@
 """What the checks of DeepSpeed share: this rank's engines and weights, and a report of results."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

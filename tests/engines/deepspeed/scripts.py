@@ -4,8 +4,6 @@ With plain SGD the mean of the workers' steps is the step along the mean gradien
 have to agree; test_deepspeed_scripts.py compares them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import warnings

@@ -1,7 +1,5 @@
 """What each rank runs in the tests of DeepSpeed with replicas of two ranks."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 from typing import Any

@@ -5,8 +5,6 @@ checkpoints that 4 ranks saved. The oracle is the same training without DeepSpee
 torch's optimizers, formulas. R numbers are those of the case list.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

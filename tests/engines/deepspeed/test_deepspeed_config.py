@@ -1,7 +1,5 @@
 """What initialize() for DeepSpeed takes, and what it refuses before any engine is made."""
 
-from __future__ import annotations
-
 import base64
 import inspect
 import json

@@ -1,7 +1,5 @@
 """The folders of DeepSpeed's checkpoints, without an engine."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

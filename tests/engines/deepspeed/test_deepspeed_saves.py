@@ -1,7 +1,5 @@
 """Which files in the folder of a tag belong to its latest save, without an engine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A script that is right under DeepSpeed alone is right with the block: one job of four ranks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@ The oracle is the same training with two whole replicas as stacked workers, with
 on the batches of its two ranks.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A shard that comes from another node's disk arrives whole, and cannot run code."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

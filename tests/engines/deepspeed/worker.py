@@ -3,8 +3,6 @@
 deepspeed --num_accelerators 4 --module tests.engines.deepspeed.worker FOLDER CHECK [CHECK ...]
 """
 
-from __future__ import annotations
-
 import sys
 
 from tests.engines.deepspeed import (

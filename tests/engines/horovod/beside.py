@@ -4,8 +4,6 @@ They come first in their job: after an uneven ``hvd.join()``, or calls in a proc
 itself numbers unnamed calls differently on each rank.
 """
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 from unittest import mock

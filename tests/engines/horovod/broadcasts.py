@@ -1,7 +1,5 @@
 """Tests of Horovod's broadcasts of weights and state in the middle of training."""
 
-from __future__ import annotations
-
 import copy
 import warnings
 from contextlib import nullcontext

@@ -5,8 +5,6 @@
 FOLDER/hosts is the list of machines that SCRIPT prints; each process writes what it sees to a file.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Tests of the gloo groups beside Horovod: their numbers, their addresses and the fallback."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Tests of Horovod's habits: the arguments of its optimizer, and its broadcast of the state."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

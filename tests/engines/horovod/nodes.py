@@ -1,7 +1,5 @@
 """Tests of ``replica_size`` under Horovod, after a plain ``hvd.init()``."""
 
-from __future__ import annotations
-
 import tempfile
 from contextlib import nullcontext
 from functools import partial

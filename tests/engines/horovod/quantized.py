@@ -1,7 +1,5 @@
 """Tests of ``quantized_gradients()`` under Horovod."""
 
-from __future__ import annotations
-
 import pickle
 import tempfile
 import warnings

@@ -1,7 +1,5 @@
 """What the tests of Horovod share: their jobs, optimizers, and the same training by hand."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from importlib import import_module
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of Horovod's public names: the same script with and without us, and replaced weights."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

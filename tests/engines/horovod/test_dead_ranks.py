@@ -1,7 +1,5 @@
 """A rank of a Horovod job dies: an ordinary job ends, and an elastic one goes on."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

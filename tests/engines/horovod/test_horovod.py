@@ -4,8 +4,6 @@ Starting a job is slow, so all tests marked ``@on_ranks`` share a few. Those of 
 are collected here, so that one pytest process starts each job once.
 """
 
-from __future__ import annotations
-
 import copy
 import pickle
 import time

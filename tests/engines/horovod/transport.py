@@ -1,7 +1,5 @@
 """Tests of HorovodTransport; the oracle is StackedTransport, or arithmetic in double precision."""
 
-from __future__ import annotations
-
 import os
 from unittest import mock
 

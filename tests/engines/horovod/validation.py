@@ -1,7 +1,5 @@
 """An elastic job that loses a worker "inside" ``eval()`` or "after" it, as its argument says."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Any

@@ -6,8 +6,6 @@ A job calls ``hvd.init()`` only once, so it tests only one way to end. MPI canno
 and outside of elastic jobs, Horovod's rendezvous server sometimes keeps the ranks' old addresses.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import time
@@ -85,7 +83,7 @@ def run(test: Callable[[], None]) -> tuple[bool, str | None]:
     gc.collect()  # the process groups of earlier optimizers have threads that poll
     try:
         return True, test()
-    except (Exception, pytest.fail.Exception):
+    except Exception, pytest.fail.Exception:
         traceback.print_exc()  # there may be no report, if the other ranks wait for this one
         return False, traceback.format_exc()
 

@@ -5,8 +5,6 @@
 It reports what the others see; test_mpi.py says what they should.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

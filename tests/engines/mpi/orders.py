@@ -5,8 +5,6 @@
 The order of the imports is what is tested, so they stand inside the functions.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

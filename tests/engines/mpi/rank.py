@@ -1,7 +1,5 @@
 """This rank of MPI's world, for what runs there in the tests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

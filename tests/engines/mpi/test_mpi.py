@@ -4,8 +4,6 @@ The oracle is StackedTransport, or what is computed here. Names that begin with 
 cases in the list of what goes wrong with launchers.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from typing import Any

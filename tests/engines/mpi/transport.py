@@ -3,8 +3,6 @@
 A check returns what happened beside what should have; test_mpi.py compares, and says why.
 """
 
-from __future__ import annotations
-
 import weakref
 from typing import Any, ClassVar
 

@@ -6,8 +6,6 @@ A check is a function here or in transport.py. It returns what happened beside w
 test_mpi.py compares, and says why.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

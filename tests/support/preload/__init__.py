@@ -11,8 +11,6 @@ Other scripts and modules take part with ``FORKED``, and ``python -c`` only if i
 ``pytest --no-preload`` turns it off.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -114,7 +114,7 @@ def take_over(client: socket.socket) -> list[str]:
     streams = descriptors[:3]
     with client.makefile("rb") as request:
         theirs, command, environment, folder, sys.path[:] = pickle.load(request)
-    if theirs != conditions() or not all(map(enter, NAMESPACES, descriptors[3:])):
+    if theirs != conditions() or not all(map(enter, NAMESPACES, descriptors[3:], strict=True)):
         client.sendall(pickle.dumps(None))
         os._exit(0)
     os.setpgrp()  # no session: Linux would give it a share of the CPU, which MPI spends on spinning

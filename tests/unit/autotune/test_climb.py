@@ -1,7 +1,5 @@
 """The climb in invented jobs, whose steps and links are given as numbers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Which methods accuracy allows, and which of them arithmetic alone chooses."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from typing import Any

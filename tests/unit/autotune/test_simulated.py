@@ -1,7 +1,5 @@
 """Whole jobs with ``auto()`` on stacked workers, whose link is given."""
 
-from __future__ import annotations
-
 import copy
 import logging
 from pathlib import Path

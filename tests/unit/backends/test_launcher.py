@@ -1,7 +1,5 @@
 """What launchers leave in the environment, and what becomes of it without a backend."""
 
-from __future__ import annotations
-
 import os
 import socket
 from itertools import product

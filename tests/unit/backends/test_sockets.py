@@ -1,7 +1,5 @@
 """The sockets beside training harm no job when a connection ends, or cannot be accepted."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from unittest import mock

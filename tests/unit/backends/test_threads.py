@@ -1,7 +1,5 @@
 """A thread beside training survives its errors, says so, and ends with its owner."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """The command: its numbers, and what it says about mistakes and installations."""
 
-from __future__ import annotations
-
 import sys
 import time
 from importlib.metadata import entry_points

@@ -1,7 +1,5 @@
 """``plan --nodes``: its verdicts against hand calculations, and its lines as they stand."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Long links: the settings that ``check`` advises."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The quantizer of gradients, against its formula and at the edges of each dtype."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Column scales: the format, the plain reference, the edges of each dtype, and what they cure."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 

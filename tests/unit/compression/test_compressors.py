@@ -1,7 +1,5 @@
 """Compressors of buckets against a matrix product, and a new one of the model under control."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The CPU kernels of quantized gradients, against the plain operations."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The C libraries export their kernels in a way that works with every compiler."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

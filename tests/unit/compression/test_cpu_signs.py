@@ -1,7 +1,5 @@
 """The CPU kernels of one-bit messages, against the plain operations."""
 
-from __future__ import annotations
-
 import platform
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The message in which a reader of the mean gets a worker's weights."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

@@ -1,7 +1,5 @@
 """The one-bit quantizer, against its formulas."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

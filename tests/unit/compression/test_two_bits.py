@@ -1,7 +1,5 @@
 """Gradients in 2 bits, whose codes are not symmetric and whose scale has a sign."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """``auto()`` on the simulated GPU, whose clock is that of the simulation."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial

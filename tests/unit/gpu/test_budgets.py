@@ -3,8 +3,6 @@
 Times are simulated, and so exact. A round of ``streaming()`` for GPT-2 takes 393 ms with latency.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 from collections.abc import Sequence

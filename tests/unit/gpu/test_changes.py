@@ -1,7 +1,5 @@
 """Changes of the method on the simulated GPU: by hand, and by ``auto()``."""
 
-from __future__ import annotations
-
 from itertools import groupby, pairwise
 
 import pytest

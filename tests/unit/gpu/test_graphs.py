@@ -1,7 +1,5 @@
 """A CUDA graph of the forward and backward passes, on the simulated GPU."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from contextlib import nullcontext

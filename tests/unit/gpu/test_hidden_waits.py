@@ -1,7 +1,5 @@
 """Waits for our messages that surface in the script's own calls, on the simulated GPU."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from statistics import fmean

@@ -3,8 +3,6 @@
 Only child processes use Triton, because its interpreter cannot be switched off again.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """``max_bytes="link"`` on the simulated GPU, whose times are exact."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.simulated_gpu.cluster import LATENCY, Steps, time_host_messages, train

@@ -4,8 +4,6 @@ The same script trains twice: with the hidden optimizer alone, as 0.6.0 has it, 
 and a supervisor. Autograd does not run on fake GPUs, so kernels stand for the backward pass.
 """
 
-from __future__ import annotations
-
 import warnings
 from functools import partial
 from typing import Any, NamedTuple

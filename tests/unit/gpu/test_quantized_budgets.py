@@ -1,7 +1,5 @@
 """Quantized gradients on the simulated GPU: ResNet-50 on 8 nodes of 8 GPUs behind 10 Gbit/s."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

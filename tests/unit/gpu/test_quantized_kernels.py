@@ -1,7 +1,5 @@
 """The kernels of quantized gradients: interpreted, compiled, and on the simulated GPU."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

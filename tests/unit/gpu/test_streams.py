@@ -1,7 +1,5 @@
 """Freed blocks and the engines' own streams on the simulated GPU, and planted faults of both."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """The times that events measure on the simulated GPU, whose host may be far ahead of it."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.simulated_gpu.cluster import Cluster

@@ -1,7 +1,5 @@
 """The checksums of parameters, and what the workers conclude from them."""
 
-from __future__ import annotations
-
 import pickle
 from itertools import combinations
 

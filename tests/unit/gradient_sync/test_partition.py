@@ -1,7 +1,5 @@
 """How gradients are cut in a large job: the numbers, the bytes, and their balance."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import numpy as np
@@ -82,5 +80,5 @@ def test_strips_give_the_numbers_of_the_reference(
     reference = Reference(size, 3, 4, 448)
     for step in range(2):
         own = [unequal(size, 448, 3 * step + node) for node in range(3)]
-        mean = owner.average(*map(Sender.encode, senders, own))
+        mean = owner.average(*map(Sender.encode, senders, own, strict=True))
         assert torch.equal(owner.decode(own[0], mean), reference.mean(own))

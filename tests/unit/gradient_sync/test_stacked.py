@@ -1,7 +1,5 @@
 """``quantized_gradients()`` on stacked workers, and how a bucket is divided among real ranks."""
 
-from __future__ import annotations
-
 import copy
 import re
 import warnings

@@ -1,7 +1,5 @@
 """The default control: it measures the optimizer, and divides the bits."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """What workers are pulled to beside their mean, outer steps, and control variates: by formulas."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from contextlib import nullcontext

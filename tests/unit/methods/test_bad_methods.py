@@ -1,7 +1,5 @@
 """Methods and topologies refuse wrong numbers and kinds where they are given."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The sketched consensus distance, against the exact one in fp64."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Control of the consensus distance: the exchanges each round makes, and how well they hold it."""
 
-from __future__ import annotations
-
 import math
 from itertools import chain, repeat
 

@@ -1,7 +1,5 @@
 """What the control of the consensus distance takes, and what it refuses at construction."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

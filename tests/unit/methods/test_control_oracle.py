@@ -1,7 +1,5 @@
 """The oracle that judges consensus control in other tests, against products of matrices."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """The cap on the learning rate is lifted while the gradients keep their direction."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable
 

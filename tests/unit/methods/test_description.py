@@ -1,7 +1,5 @@
 """Saved state names the method in plain types, and a load makes the same method from that."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import math

@@ -1,7 +1,5 @@
 """``dppf()`` needs no number to be chosen: 4 workers learn digits, some with wrong labels."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """The drift, which is the unit of DPPF's radius, against gaps that are kept by hand."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """``max_bytes="link"`` decides from given measurements; no test here reads a clock."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

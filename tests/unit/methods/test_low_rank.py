@@ -1,7 +1,5 @@
 """Low-rank messages on simulated workers, against plain loops, signs and linear algebra."""
 
-from __future__ import annotations
-
 import io
 import math
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Streaming in one bit a value, against plain loops and against what signs do badly."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 from functools import partial

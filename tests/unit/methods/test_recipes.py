@@ -1,7 +1,5 @@
 """What methods compute, against formulas: stacked workers that get known gradients."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Rounds of controlled streaming that stay in flight for several steps."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

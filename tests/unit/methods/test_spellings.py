@@ -1,7 +1,5 @@
 """What one place prints, every other takes; and any text gives a method or a short ValueError."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import math
@@ -170,7 +168,7 @@ def methods(draw: st.DrawFn) -> co.Method:
     arguments: dict[str, Any] = {key: "ring" if key == "topology" else 4 for key in needed}
     method = recipe(**arguments)
     for key in draw(st.lists(st.sampled_from(keys_of(recipe)), min_size=1, max_size=6)):
-        annotation = parameters[key].annotation if key in parameters else ""
+        annotation = str(parameters[key].annotation) if key in parameters else ""
         is_switch = "bool" in annotation or key == "overlap"
         usual = FRACTIONS if "float" in annotation else st.integers(0, 9)
         value = draw(ARGUMENTS.get(key, st.booleans() if is_switch else usual))

@@ -1,7 +1,5 @@
 """The recommended recipe, against plain loops."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from collections.abc import Iterator

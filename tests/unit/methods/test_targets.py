@@ -1,7 +1,5 @@
 """Targets of the consensus distance, and what the record of a round says of them."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """LARS is recognized under any name, and other optimizers that scale whole tensors are not."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

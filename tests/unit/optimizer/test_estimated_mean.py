@@ -1,7 +1,5 @@
 """``exact_mean=False`` sends few bytes for the mean model, and changes nothing in the training."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Streaming goes on with identical workers where it would lose accuracy, and only there."""
 
-from __future__ import annotations
-
 import copy
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What plugs into an optimizer plugs into the wrapper: hooks, learning-rate schedulers, compile."""
 
-from __future__ import annotations
-
 import copy
 import warnings
 from collections.abc import Callable

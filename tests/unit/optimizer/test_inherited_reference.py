@@ -1,7 +1,5 @@
 """A change between streaming methods keeps the reference copy, which spares a broadcast."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """The mean model of stacked workers, with several optimizers and with sparse gradients."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Rounds that travel while the workers compute, and compressed ones: by formulas."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import replace
 from typing import Any

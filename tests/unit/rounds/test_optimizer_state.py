@@ -1,7 +1,5 @@
 """What becomes of momentum and moments, where workers see unlike data."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

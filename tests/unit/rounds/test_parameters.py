@@ -1,7 +1,5 @@
 """Parameters in rounds: frozen, added, in half precision, non-contiguous, set by a closure."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@ A sign depends on last bits, so a tolerance would have to be as wide as the dist
 workers. The reference rounds where the package does, and the comparison is exact.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Rounds after a load: short jobs, and a method that differs from the saved one."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import replace
 from typing import Any

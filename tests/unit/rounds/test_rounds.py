@@ -1,7 +1,5 @@
 """Rounds compute what the plain reference does, and take parts from outside the package."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import dataclass
 from functools import partial

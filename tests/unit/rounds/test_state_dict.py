@@ -1,7 +1,5 @@
 """Saved memory is used wherever it has a meaning, and never left out without a warning."""
 
-from __future__ import annotations
-
 import copy
 import io
 import pickle

@@ -1,7 +1,5 @@
 """phi^2, the mean squared norm of the gradients that workers step with, against norms by hand."""
 
-from __future__ import annotations
-
 import copy
 import io
 import pickle

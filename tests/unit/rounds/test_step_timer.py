@@ -1,7 +1,5 @@
 """What the timer makes of given times."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 

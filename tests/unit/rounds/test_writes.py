@@ -1,7 +1,5 @@
 """What a script writes between two steps stays as written, and references that split are mended."""
 
-from __future__ import annotations
-
 import copy
 import warnings
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Topologies that cannot work are refused, and the error says what to write instead."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Exchanges on a ring that leave an eighth of the distance: plain, Chebyshev's, and ours."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

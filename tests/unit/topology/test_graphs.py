@@ -1,7 +1,5 @@
 """Each topology's peers and weights, and how soon products of its matrices reach the mean."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

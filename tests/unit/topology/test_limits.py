@@ -1,7 +1,5 @@
 """Sizes that would exhaust memory or take hours are refused at once, with their limit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Topologies as values: equality and names."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 

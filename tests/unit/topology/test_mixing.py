@@ -1,7 +1,5 @@
 """Mixing matrices and their spectra, against closed forms and published numbers."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Accelerated gossip, against the polynomial that it stands for, computed from eigenvalues."""
 
-from __future__ import annotations
-
 from functools import reduce
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Buckets: every element is mixed exactly once, whatever the tensors look like (C6)."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from collections.abc import Callable

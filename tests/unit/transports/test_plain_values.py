@@ -1,7 +1,5 @@
 """Values travel between ranks without a way to run code, and the package uses no other way."""
 
-from __future__ import annotations
-
 import ast
 import io
 import re

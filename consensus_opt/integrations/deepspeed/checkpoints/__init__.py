@@ -4,8 +4,6 @@ Workers differ between rounds, so each engine saves its own files. ``layout.py``
 ``saves.py`` tells them from those of another save.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import os

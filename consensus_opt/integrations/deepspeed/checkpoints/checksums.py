@@ -4,8 +4,6 @@ A conversion computes them from the old files, and again from what it has made o
 to hold a whole parameter for that, or to see another node's disk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 

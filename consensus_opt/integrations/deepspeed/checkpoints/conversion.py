@@ -5,8 +5,6 @@ through it under the names of these moments, and a further file holds what it wo
 checksums with which the result is compared.
 """
 
-from __future__ import annotations
-
 import io
 import shutil
 import sys

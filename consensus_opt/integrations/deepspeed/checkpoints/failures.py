@@ -1,7 +1,5 @@
 """Raises on all ranks what has failed on one, so that a full disk leaves no rank waiting."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

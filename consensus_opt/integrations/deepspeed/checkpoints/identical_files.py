@@ -5,8 +5,6 @@ Each worker saves its own files first, because buffers and ``client_state`` may 
 All files stay separate on a disk without hard links, and with DeepSpeed's decoupled writer.
 """
 
-from __future__ import annotations
-
 import os
 import pickletools
 import re

@@ -8,8 +8,6 @@
     DIR/TAG/replicas      their number
 """
 
-from __future__ import annotations
-
 import re
 import tempfile
 from collections.abc import Collection, Iterator

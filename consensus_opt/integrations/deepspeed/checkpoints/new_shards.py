@@ -1,7 +1,5 @@
 """Loads a universal checkpoint into an engine, and adds what DeepSpeed's own load leaves out."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from functools import partial

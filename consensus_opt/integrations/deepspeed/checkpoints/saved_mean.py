@@ -1,7 +1,5 @@
 """Reads the mean model from the folders of saved workers, in one process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

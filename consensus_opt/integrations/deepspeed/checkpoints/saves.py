@@ -6,8 +6,6 @@ decides which save the folder holds, and all other files must carry the same mar
 Each rank reads worker 0's marks and those of its own worker, so ranks agree without a message.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any, NamedTuple

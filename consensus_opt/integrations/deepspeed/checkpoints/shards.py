@@ -5,8 +5,6 @@ slice. An optimizer's state can follow the weights to other ranks only if it has
 weight, or is a number that all ranks share.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Any, NamedTuple

@@ -9,8 +9,6 @@ Workers that differ continue from their mean weights, with worker 0's optimizer 
 On node-local disks they continue from worker 0.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

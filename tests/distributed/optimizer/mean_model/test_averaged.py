@@ -1,7 +1,5 @@
 """``averaged()`` and ``consensus_distance()`` on real ranks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The mean model's buffers: averaged, local or recomputed; and every bit comes back."""
 
-from __future__ import annotations
-
 import copy
 import warnings
 from collections.abc import Callable, Iterator

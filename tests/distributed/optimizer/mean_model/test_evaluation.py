@@ -3,8 +3,6 @@
 The oracles are the mean of what the workers hold, and bare optimizers averaged by hand.
 """
 
-from __future__ import annotations
-
 import copy
 import pickle
 import warnings

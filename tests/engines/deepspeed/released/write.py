@@ -3,8 +3,6 @@
 With that release installed: torchrun --nproc-per-node 4 write.py
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

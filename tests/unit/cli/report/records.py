@@ -5,8 +5,6 @@ ranks, where in ``local_sgd`` rank 1 slept three times as long. ``samples/slow_r
 steps of ``controlled_streaming()`` on 4 ranks, where rank 2 slept twice as long from step 150 on.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import asdict, replace

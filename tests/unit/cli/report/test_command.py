@@ -1,7 +1,5 @@
 """The command ``report``: its options, its picture, and its output on the page."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Which files the report finds, in which forms it reads them, and how it joins them into a run."""
 
-from __future__ import annotations
-
 import gzip
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What the report says of each method, and that it advises only what the figures call for."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from pathlib import Path

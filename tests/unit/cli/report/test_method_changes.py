@@ -1,7 +1,5 @@
 """The report of a job that has called ``set_method()``."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

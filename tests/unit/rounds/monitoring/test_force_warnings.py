@@ -1,7 +1,5 @@
 """Pushes that do other than a user would expect are told of once, with what to write."""
 
-from __future__ import annotations
-
 import warnings
 from typing import Any
 

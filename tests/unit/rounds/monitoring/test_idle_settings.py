@@ -1,7 +1,5 @@
 """A period that is too long is told, and a known length of training changes no released number."""
 
-from __future__ import annotations
-
 import warnings
 
 import pytest

@@ -1,7 +1,5 @@
 """A run says what it does: the start line, the summaries, and what it has failed to do."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import re

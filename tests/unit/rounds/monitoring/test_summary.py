@@ -1,7 +1,5 @@
 """The sentences of the summary, the warning of a slow machine, and the count of a link's bytes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Buffers that learn on each worker by themselves are told of before the first evaluation."""
 
-from __future__ import annotations
-
 import warnings
 
 import pytest
