@@ -12,13 +12,14 @@ INLINE void prefetch(const float *block) {
     EACH(j, BLOCK * 4 / CACHE_LINE) __builtin_prefetch((void *)((intptr_t)block + j * CACHE_LINE));
 }
 
-/* Sum a block with so many vectors of partial sums. That is the order in which torch adds on
-   x86-64, so both round alike. */
-INLINE float sum_in(const float *values, int vectors) {
-    float sums[4 * LANES] = {0};
+/* Sum a block in four vectors of partial sums. That is the order in which torch adds on x86-64,
+   so both round alike. */
+INLINE float sum_of(const float *values) {
+    enum { VECTORS = 4 };
+    float sums[VECTORS * LANES] = {0};
     float total = 0;
-    EACH(j, BLOCK / LANES / vectors) EACH(i, vectors * LANES) sums[i] += *values++;
-    EACH(j, vectors - 1) EACH(i, LANES) sums[i] += sums[(j + 1) * LANES + i];
+    EACH(j, BLOCK / LANES / VECTORS) EACH(i, VECTORS * LANES) sums[i] += *values++;
+    EACH(j, VECTORS - 1) EACH(i, LANES) sums[i] += sums[(j + 1) * LANES + i];
     EACH(i, LANES) total += sums[i];
     return total;
 }
@@ -58,11 +59,10 @@ INLINE void encode_row(const float *values, float length, float gain, int is_den
         squares[i] = values[i] * values[i];
         signed_squares[i] = sizes[i] * values[i];
     }
-    float total = sum_in(sizes, 4);
-    float norm = sqrtf(sum_in(squares, 1));
+    float total = sum_of(sizes);
     float mean = total / MAX(length, 1);
-    float typical = MIN(MIN(norm * norm / total, total), 1e36f); /* 0 / 0 is not less */
-    int is_negative = sum_in(signed_squares, 4) < 0;
+    float typical = MIN(MIN(sum_of(squares) / total, total), 1e36f); /* 0 / 0 is not less */
+    int is_negative = sum_of(signed_squares) < 0;
     int is_one_sided = (others < length && !is_dense) || mean <= 0.3f * typical || typical == 1e36f;
     float scale = (is_one_sided ? typical : mean * gain) * (is_negative ? -1 : 1);
     float threshold = scale * is_one_sided * 0.5f;

@@ -56,8 +56,8 @@ def _encode_bit(
 ) -> None:
     scratch = values.abs()
     total = scratch.sum(-1)
-    squares = torch.linalg.vector_norm(values, dim=-1).square_()
     is_negative = scratch.mul_(values).sum(-1) < 0
+    squares = scratch.abs_().sum(-1)
     has_zeros = torch.ne(values, 0, out=scratch).sum(-1) < lengths  # floats compare much faster
     if is_dense is not None:
         has_zeros &= ~is_dense

@@ -20,7 +20,7 @@ from consensus_opt.compression.gradients.fused import FusedCodec
 from consensus_opt.compression.gradients.self_check import codec_for
 from consensus_opt.compression.parameters.blocks import ADDRESSABLE
 from tests.support.harness import run_ranks
-from tests.unit.gpu.test_kernels import CPU, TRITON, needs_triton, use_triton
+from tests.unit.gpu.test_kernels import CPU, use_triton
 
 KERNELS = "encode", "average", "decode"
 SIZE = 300 * BLOCK
@@ -124,8 +124,8 @@ def compare_far_offsets(folder: Path) -> None:
         file.unlink()
 
 
-def interpret(_: int, folder: Path, scratch: Path) -> None:
-    use_triton(folder, is_interpreted=True)
+def interpret(_: int, scratch: Path) -> None:
+    use_triton(is_interpreted=True)
     self_check.DEVICE_TYPE = "cpu"  # or it would check the CPU kernels
     assert self_check._difference(CPU) == ""
     compare_sums()
@@ -144,14 +144,13 @@ def interpret(_: int, folder: Path, scratch: Path) -> None:
     assert self_check._difference(CPU) == "message"
 
 
-@needs_triton
 def test_kernels_give_the_bits_of_the_plain_codec(tmp_path: Path) -> None:
-    run_ranks(1, interpret, TRITON, tmp_path, timeout=400)
+    run_ranks(1, interpret, tmp_path, timeout=400)
 
 
-def compile_kernels(_: int, folder: Path, cache: Path) -> list[tuple[str, int, str]]:
+def compile_kernels(_: int, cache: Path) -> list[tuple[str, int, str]]:
     """Return the PTX of each variant that Triton makes for the self-check and for other calls."""
-    use_triton(folder, is_interpreted=False)
+    use_triton(is_interpreted=False)
     os.environ["TRITON_CACHE_DIR"] = str(cache)
     import triton
     from triton.backends.compiler import GPUTarget
@@ -189,9 +188,8 @@ def compile_kernels(_: int, folder: Path, cache: Path) -> list[tuple[str, int, s
     return found
 
 
-@needs_triton
 def test_kernels_compile_once_for_an_a100_and_round_as_a_cpu_does(tmp_path: Path) -> None:
-    (found,) = run_ranks(1, compile_kernels, TRITON, tmp_path, timeout=400)
+    (found,) = run_ranks(1, compile_kernels, tmp_path, timeout=400)
     expected = [*product(KERNELS, (2, 4, 8)), ("find_exponents", 0)]
     assert sorted(each[:2] for each in found) == sorted(expected)
     for name, _, ptx in found:
