@@ -174,7 +174,7 @@ class DefaultControl(Control):
         return plan._replace(waits=1, bits=plan.waits) if plan.waits else plan
 
     def translate(self, plan: Plan, lr: float, peak_lr: float) -> tuple[float, float]:
-        """Make up for the shortfall, up to a cap that a low rate lifts; SGD keeps its settings."""
+        """Make up for the shortfall, up to a cap that headroom lifts; SGD keeps its settings."""
         if not self.normalizes:
             return lr, 1.0
         squared = rounded(self.coherence ** -self.by_momentum(1.25))
@@ -183,7 +183,7 @@ class DefaultControl(Control):
         cap = peak_lr * (1.0 if not plan.waits or lr > peak_lr else 2.5 if lr == peak_lr else 1.7)
         rate = max(1.0, min(shortfall, max(cap, 0.003 * self.rms) / lr))
         whole = max(shortfall, math.sqrt(min(n, self.seen / (self.agreement or 1))))
-        lift = min(1.0, max(0.0, self.cosine / 0.04))
+        lift = min(1.0, max(0.0, self.cosine / 0.04 + (lr == self.peak_lr)))
         return lr * (rate + lift * (whole - rate)), shortfall + lift * (whole - shortfall)
 
     def target(self, updates: Tensor, decay: float) -> float:
@@ -280,7 +280,7 @@ class Messages:
         v = values[..., self.places] * self.is_value
         total = v.abs().sum(-1, keepdim=True)
         mean = total / self.is_value.sum(-1, keepdim=True)
-        s = (v.norm(dim=-1, keepdim=True) ** 2 / total).nan_to_num()
+        s = (v.square().sum(-1, keepdim=True) / total).nan_to_num()
         has_zeros = ((v == 0) & self.is_value).any(-1, keepdim=True) & is_sparse
         side = torch.where((v * v.abs()).sum(-1, keepdim=True) < 0, -s, s)  # of more energy
         one_sided = side * ((v > side / 2) != (side < 0))  # whichever is nearer

@@ -192,7 +192,8 @@ def test_a_blocking_step_raises_the_learning_rate_only_after_the_warm_up() -> No
         run.optimizer.param_groups[0]["lr"] = lr
         run.train(1)
     assert all(each.is_awaited for each in run.records[-5:])
-    assert taken == pytest.approx([*warm_up, 0.25, 0.17])
+    # In noise, a constant rate gets the whole shortfall of 16 workers, and a decayed one its cap.
+    assert taken == pytest.approx([*warm_up, 0.4, 0.17])
 
 
 @pytest.mark.slow

@@ -299,15 +299,27 @@ def test_a_fixed_share_blocks_for_whole_exchanges(share: float, wait: bool, exch
     assert last.is_awaited * last.exchanges == exchanges
 
 
-def test_a_small_constant_rate_is_raised_and_a_large_one_is_not() -> None:
+def test_a_constant_rate_is_raised_where_the_job_can_measure_it() -> None:
     controlled = controlled_streaming(target=2.2)
-    for method, lr, gain in (controlled, 1e-4, 2), (controlled, 0.1, 1), (streaming(), 1e-4, 1):
+    for method, lr, gain in (controlled, 1e-4, 2), (streaming(), 1e-4, 1):
         run, rates = Run(method, 4, partial(ADAM, lr=lr)), []
         run.optimizer.inner.register_step_pre_hook(
             lambda o, *_, r=rates: r.append(o.param_groups[0]["lr"])
         )
         run.train(3)
         assert rates == pytest.approx([lr, gain * lr, gain * lr])  # the first step measures
+
+
+def test_a_constant_rate_is_not_raised_once_the_model_overshoots() -> None:
+    run, rates = Run(controlled_streaming(target=2.2), 4, partial(ADAM, lr=0.1)), []
+    run.optimizer.inner.register_step_pre_hook(lambda o, *_: rates.append(o.param_groups[0]["lr"]))
+
+    def overshoot(*parameters: torch.Tensor) -> None:
+        for each in parameters:
+            each.grad += (-1) ** run.optimizer.clock
+
+    run.train(10, overshoot)
+    assert rates[3:] == pytest.approx([0.1] * 7)
 
 
 @pytest.mark.slow
