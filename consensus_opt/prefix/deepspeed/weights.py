@@ -16,6 +16,7 @@ from torch import Tensor
 from consensus_opt.patching import patched, wrap
 from consensus_opt.prefix.guarantees.script import ScriptHooks
 from consensus_opt.prefix.guarantees.weights import Weights, storage_of
+from consensus_opt.prefix.guarantees.writes import shares_memory
 from consensus_opt.transports.buckets import Buckets
 
 
@@ -35,7 +36,10 @@ class _DerivedWeights(Weights):
         self.has_whole_tensors = not self._is_stage_3
         self.needs_all_shards = optimizer.workers.shards.size > 1 and not self._is_stage_3
         trained = (each for each in engine.module.parameters() if each.requires_grad)
-        self._tensors: list[Tensor] = [getattr(each, "ds_tensor", each) for each in trained]
+        weights = (getattr(each, "ds_tensor", each) for each in trained)
+        self._shared = _masters_that_are_weights(engine.optimizer) if self._is_stage_3 else []
+        derived = (w for w in weights if not any(shares_memory(w, m) for m in self._shared))
+        self._tensors: list[Tensor] = [*self._shared, *derived]
 
     def tensors(self, x: Buckets) -> list[Tensor]:
         return self._tensors
@@ -52,7 +56,9 @@ class _DerivedWeights(Weights):
         own_masters = [each.data for each in x.tensors]
         try:
             for master, row in zip(x.tensors, rows, strict=True):
-                master.data = row.to(master).view(master.shape)
+                values = row.to(master).view(master.shape)
+                is_shared = any(master is each for each in self._shared)
+                master.data = master.data.copy_(values) if is_shared else values
             with patched(masters.written, note_rebuilt=lambda: None):
                 masters.refresh()
             return [each.clone() for each in places]
@@ -68,6 +74,12 @@ class _DerivedWeights(Weights):
         masters = self._masters()
         if self._is_stage_3 and masters is not None:
             masters.regather()
+
+
+def _masters_that_are_weights(zero: Any) -> list[Tensor]:
+    """At stage 3, weights that have the masters' dtype and device lie in the masters' memory."""
+    pairs = zip(zero.fp32_partitioned_groups_flat, zero.fp16_partitioned_groups_flat, strict=True)
+    return [master for master, weights in pairs if master is weights]
 
 
 def supervise_engine(engine: Any, script: ScriptHooks) -> None:
