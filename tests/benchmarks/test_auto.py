@@ -19,7 +19,9 @@ RUNS = store.read(RESULTS / "auto.json")
 @pytest.mark.slow
 def test_text_by_source_has_a_higher_cosine_than_mixed_text() -> None:
     by_source, mixed = (skew.measure(skew.Cell(skew.SOURCES, 2, own), steps=12) for own in (1, 0))
-    assert min(by_source["cosines"]) > 0.2 > max(mixed["cosines"])
+    pairs = zip(by_source["cosines"], mixed["cosines"], strict=True)  # one for each seed
+    assert all(own > of_both + 0.05 for own, of_both in pairs)
+    assert max(by_source["cosines"]) > 0.2 > 2 * max(mixed["cosines"])
     assert math.isfinite(by_source["streamed"]["loss"])
 
 

@@ -16,6 +16,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.jit._script import script  # public until torch 2.15
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.nn.utils import parameters_to_vector
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
@@ -200,7 +201,7 @@ def no_habit_of_looking_changes_the_training(rank: int) -> None:
             model = ddp.module.eval()
             exported = torch.export.export(model, (INPUTS,)).module()(INPUTS)
             assert torch.allclose(exported, outputs_of(model), atol=1e-6)
-            torch.jit.script(copy.deepcopy(model))
+            script(copy.deepcopy(model))
 
     plain = trained()
     for habit in reloads_its_own_copy, evaluates_with_gradients, rank_0_exports_alone:
@@ -420,7 +421,7 @@ def a_model_may_call_itself_or_raise(rank: int) -> None:
 
 @CHECKS.add
 def a_model_in_torchscript_has_the_common_model(rank: int) -> None:
-    ddp = DDP(torch.jit.script(network()))
+    ddp = DDP(script(network()))
     train(ddp, adam(ddp), steps=range(6))
     assert not are_equal(own_weights(ddp))
     assert are_equal(outputs_of(ddp.module))

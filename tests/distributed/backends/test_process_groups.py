@@ -54,6 +54,7 @@ def inherit_the_gpu() -> None:
 
 def pair_first(rank: int) -> list[float]:
     """Ranks 0 and 1 train alone, then all do; rank 2 makes groups of its own meanwhile."""
+    inherit_timeouts()  # first, as torch needs all ranks to have made equally many groups
     pair = dist.new_group([0, 1])
     found = []
     if rank < 2:
@@ -64,7 +65,6 @@ def pair_first(rank: int) -> list[float]:
             dist.new_group([2], use_local_synchronization=True)
     found.append(averaged())
     found.append(averaged())
-    inherit_timeouts()
     inherit_the_gpu()
     return found
 

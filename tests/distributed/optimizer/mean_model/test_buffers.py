@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 from torch import Tensor, nn
+from torch.jit._script import script  # public until torch 2.15
 from torch.nn.utils import prune
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn, update_bn
 
@@ -185,7 +186,7 @@ def test_equal_buffers_are_their_own_mean() -> None:
 
 
 def test_the_buffers_of_a_scripted_model_are_restored() -> None:
-    model: Any = torch.jit.script(batch_norm_net())
+    model: Any = script(batch_norm_net())
     optimizer = ConsensusOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), dppf(), model=model)
     before = everything(model)
     with pytest.warns(UserWarning, match="running_mean"), optimizer.averaged():
