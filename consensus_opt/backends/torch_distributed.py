@@ -32,9 +32,6 @@ from consensus_opt.transports.pipeline import is_in_background
 from consensus_opt.transports.point_to_point import Message
 from consensus_opt.transports.transport import Then
 
-_ALL_GATHER = (
-    "all_gather_single" if hasattr(dist, "all_gather_single") else "all_gather_into_tensor"
-)
 _LIVE: WeakSet[TorchTransport] = WeakSet()
 
 
@@ -185,7 +182,7 @@ class TorchTransport(BackendTransport):
             return
         data = flat.view(torch.uint8)
         with self.naming():
-            getattr(dist, _ALL_GATHER)(data, data.chunk(self.size)[self.rank], group=self._group)
+            dist.all_gather_single(data, data.chunk(self.size)[self.rank], group=self._group)
 
     def broadcast(self, flat: Tensor, source: int = 0) -> None:
         self.wait_for_round()

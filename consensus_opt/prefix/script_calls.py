@@ -19,11 +19,9 @@ from consensus_opt.backends.gradients.coordinator import is_unguarded
 from consensus_opt.patching import after_import, wrap
 from consensus_opt.rounds.step_timer import waiting_in_script
 
-_GATHER = "all_gather_single" if hasattr(dist, "all_gather_single") else "all_gather_into_tensor"
-_SCATTER = "reduce_scatter_" + ("single" if hasattr(dist, "reduce_scatter_single") else "tensor")
 _OF_TORCH = (
-    *("all_reduce", "all_gather", _GATHER, "broadcast", "reduce", "gather", "barrier"),
-    *("reduce_scatter", _SCATTER, "all_to_all", "all_to_all_single"),
+    *("all_reduce", "all_gather", "all_gather_single", "broadcast", "reduce", "gather", "barrier"),
+    *("reduce_scatter", "reduce_scatter_single", "all_to_all", "all_to_all_single"),
 )
 _SCATTERED = "input", "input_list", "input_tensor_list"
 _OF_HOROVOD = "allreduce", "allreduce_", "allgather", "allgather_object", "broadcast", "barrier"

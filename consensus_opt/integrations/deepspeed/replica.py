@@ -11,7 +11,6 @@ from typing import Any
 
 import torch.distributed as dist
 from torch import nn
-from torch.distributed import distributed_c10d
 
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.torch_distributed import TorchTransport
@@ -104,10 +103,9 @@ class Replica:
                     size, use_data_before_expert_parallel_=data_first
                 )
         timeout = timedelta(seconds=process_groups.job_timeout())
-        set_timeout = getattr(dist, "set_timeout", None) or distributed_c10d._set_pg_timeout
         for kind in ("_EXPERT_PARALLEL_GROUP", "_EXPERT_DATA_PARALLEL_GROUP"):
             for group in self._expert_groups[kind].values():
-                set_timeout(timeout, group)
+                dist.set_timeout(timeout, group)
 
     def reshard(self, model: nn.Module, config: dict[str, Any]) -> None:
         """Shard over this replica what ``zero.Init()`` sharded over all ranks; a collective call.

@@ -139,7 +139,7 @@ class ShardedModels:
                 mesh = DeviceMesh(whole.device_type, rows, mesh_dim_names=("replica", "shard"))
             timeout = timedelta(seconds=process_groups.job_timeout(*whole.get_all_groups()))
             for group in mesh.get_all_groups():
-                dist.distributed_c10d._set_pg_timeout(timeout, group)
+                dist.set_timeout(timeout, group)
             self._meshes[key] = mesh
             say_on_rank_0(
                 f"With --replica-size {size}, FSDP keeps {len(rows)} replicas of the model, so a "

@@ -238,9 +238,9 @@ def check(found: list[dict[str, Any]], oracle: Oracle, rtol: float = 1e-5) -> No
 
 def timeouts() -> tuple[float, float]:
     """The job waits for 3 hours, and the mesh's groups across replicas for 5."""
-    dist.distributed_c10d._set_pg_timeout(timedelta(hours=3))
+    dist.set_timeout(timedelta(hours=3))
     mesh = mesh_of_four()
-    dist.distributed_c10d._set_pg_timeout(timedelta(hours=5), mesh["replica"].get_group())
+    dist.set_timeout(timedelta(hours=5), mesh["replica"].get_group())
     model = sharded(mesh)
     optimizer = fsdp.consensus(model, OPTIMIZERS["sgd"](groups_of(model)), local_sgd(1), mesh)
     return optimizer.transport.timeout, optimizer.workers.shards.timeout
