@@ -18,14 +18,7 @@ from consensus_opt.rounds.engine import Engine
 
 type Construct = Callable[[Any, dict[str, Any]], None]
 """Gets a group and the arguments of ``FSDPParamGroup.__init__``, which it calls with replicas."""
-_SETTINGS = (
-    "modules",
-    "mesh_info",
-    "post_forward_mesh_info",
-    "device",
-    "mp_policy",
-    "offload_policy",
-)
+_SETTINGS = "modules", "mesh_info", "post_forward_mesh_info", "device", "offload_policy"
 """The arguments that a group keeps as attributes."""
 
 
@@ -88,10 +81,12 @@ def _shard_again(group: Any, construct: Construct) -> None:
     wholes = [_unshard(each) for each in earlier]
     placements = {id(p): each.fsdp_placement for p, each in zip(wholes, earlier, strict=True)}
     settings = {name: getattr(group, name) for name in _SETTINGS}
+    settings["mp_policy"] = earlier[0].mp_policy
     fresh = object.__new__(type(group))
     given = {"self": fresh, "params": wholes, "shard_placement_fn": lambda p: placements[id(p)]}
     construct(group, given | settings)
     for old, new in zip(earlier, fresh.fsdp_params, strict=True):
+        new.mp_policy = old.mp_policy  # each parameter may have its own
         _take_over(old.sharded_param, new)
     for name in "fsdp_params", "mesh_info", "post_forward_mesh_info":
         setattr(group, name, getattr(fresh, name))
