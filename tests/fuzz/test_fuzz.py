@@ -9,14 +9,25 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
+from functools import partial
 from itertools import product
 from pathlib import Path
 
 import hypothesis.strategies as st
 import pytest
+import torch
 from hypothesis import given
 
-from tests.fuzz.cases import CASES, QUANTIZED_CASES, STREAMING_CASES, WORKERS, Case, one_bit_cases
+from consensus_opt import controlled_streaming
+from tests.fuzz.cases import (
+    CASES,
+    QUANTIZED_CASES,
+    STREAMING_CASES,
+    WORKERS,
+    Case,
+    Spec,
+    one_bit_cases,
+)
 from tests.fuzz.one_bit import Twins
 from tests.fuzz.quantized import QuantizedRun
 from tests.fuzz.run import Run
@@ -38,6 +49,21 @@ def test_a_random_training_in_one_bit_keeps_its_mean_resumes_bitwise_and_converg
         twins = Twins(case, log)
         follow(twins, case, log)
         twins.run.check_that_workers_meet()
+
+
+def test_a_resume_just_after_a_new_parameter_was_broadcast_is_exact() -> None:
+    """The round in flight is sent again, and has to measure the distance as it did at first."""
+    scalar = Spec((), torch.float32, "plain", False)
+    steps = [("step", "all")] * 3
+    calls = [*steps * 3, ("add", scalar), steps[0], ("save and load", "same"), *steps]
+    adam = partial(torch.optim.Adam, lr=0.1)
+    case = Case(2, [scalar], adam, controlled_streaming(), 4, False, True, calls)
+    with quiet_log() as log:
+        twins = Twins(case, log)
+        follow(twins, case, log)
+    assert [each.distance for each in twins.records] == [
+        each.distance for each in twins.twin.records
+    ]
 
 
 @examples(100, 2000)

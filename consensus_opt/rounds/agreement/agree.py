@@ -169,6 +169,9 @@ class Checks:
             named = context.inventory.named(self.to_broadcast)
             self._broadcast(distinct(named[name] for name in sorted(named)))
             self.to_broadcast = []
+            if agreed.measurements is not None and not agreed.is_void:  # they are closer now
+                again = self._compare(self._check(call, at, _sizes(at, sends), sends, lr), at)
+                agreed = agreed._replace(measurements=again.measurements)
         x.load()
         return Start(agreed, x, list(chain(*sends)))
 
