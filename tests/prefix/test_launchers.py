@@ -138,7 +138,7 @@ def test_open_mpi_takes_it_to_another_node(
     launcher = "mpirun", "-n", 2, "--hostfile", tmp_path / "hosts", "-x", "HOME"
     show = "echo $(hostname) $PYTHON_CONSENSUS_OPT $(basename ${PYTHONPATH%%:*})"
     shown = on_first_node(*RUN, "--total-steps=8", *launcher, "sh", "-c", show).splitlines()
-    assert {f"{host} replica-size=auto,total-steps=8 _site" for host in HOSTS} <= {*shown}
+    assert {f"{host} replica-size=auto,total-steps=8 site" for host in HOSTS} <= {*shown}
 
 
 @pytest.mark.mpi
