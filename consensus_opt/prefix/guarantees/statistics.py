@@ -105,6 +105,13 @@ class Statistics:
         if waits:
             self.receive()
 
+    def follow_load(self) -> None:
+        """Form the mean of loaded values, which rounds as it does in a new job; collective."""
+        self.receive()
+        self._common = None
+        self.note()
+        self.send(waits=True)
+
     def _own_share(self, own: Tensor) -> Tensor:
         difference = own if self._common is None else own - self._common.to(own)
         return (difference * self._share.to(own)).nan_to_num_(0.0, 0.0, 0.0)

@@ -312,8 +312,7 @@ class Supervisor:
         ):
             return
         common_model.forget()
-        common_model.statistics.note()
-        common_model.statistics.send(waits=True)
+        common_model.statistics.follow_load()
         common_model.renew(workers, self.steps_taken)
         if not obstacles.workers_differ(workers):  # after the last step, the reference is older
             common_model.use_mean(self._copy_of_weights().rows)
