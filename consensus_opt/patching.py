@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from functools import wraps
 from operator import attrgetter
-from types import FrameType
+from types import FrameType, ModuleType
 from typing import Any
 from weakref import WeakMethod
 
@@ -76,6 +76,13 @@ def wrap(owner: Any, name: str, around: Callable[..., Any]) -> None:
         return around(original, *args, **kwargs)
 
     setattr(owner, name, wrapper)
+
+
+def rebind(name: str, original: Any, replacement: Any) -> None:
+    """Replace a function in all modules, because some have imported it by its name."""
+    for module in list(sys.modules.values()):
+        if type(module) is ModuleType and vars(module).get(name) is original:
+            vars(module)[name] = replacement
 
 
 class WeakHook:

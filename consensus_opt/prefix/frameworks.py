@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from consensus_opt.patching import wrap_after_import
+from consensus_opt.patching import after_import, rebind, wrap_after_import
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.notices import say
 
@@ -26,7 +26,7 @@ def install(job: PrefixedJob) -> None:
     patch("transformers.trainer_callback", "CallbackHandler.on_train_begin", _from_trainer)
     patch("transformers.trainer_callback", "CallbackHandler.on_train_end", _end_loop)
     patch("transformers.trainer", "Trainer.evaluation_loop", _evaluate)
-    wrap_after_import("transformers.trainer_utils", "get_last_checkpoint", _last_complete)
+    after_import("transformers.trainer_utils", _pass_over_incomplete_saves)
     for package in "lightning.pytorch", "pytorch_lightning":
         patch(f"{package}.strategies.strategy", "Strategy.on_train_start", _from_lightning)
         patch(f"{package}.strategies.strategy", "Strategy.on_validation_start", _validate)
@@ -38,6 +38,11 @@ def _from_trainer(
 ) -> Any:
     job.begin_loop(state.global_step, state.max_steps)
     return original(handler, args, state, *more, **named)
+
+
+def _pass_over_incomplete_saves(utilities: Any) -> None:
+    original = utilities.get_last_checkpoint
+    rebind("get_last_checkpoint", original, partial(_last_complete, original))
 
 
 def _last_complete(original: Any, folder: Any) -> str | None:

@@ -9,12 +9,11 @@ import functools
 import inspect
 import sys
 from collections.abc import Callable
-from types import ModuleType
 from typing import Any
 
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.log import warn
-from consensus_opt.patching import after_import, wrap
+from consensus_opt.patching import after_import, rebind, wrap
 
 
 def read_block(arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
@@ -38,9 +37,7 @@ def _wrap(deepspeed: Any) -> None:
         handler = block.handler or read_block
         return plain() if _is_from_lightning(given.get("args")) else handler(given, plain)
 
-    for module in list(sys.modules.values()):  # also after "from deepspeed import initialize"
-        if type(module) is ModuleType and vars(module).get("initialize") is original:
-            vars(module)["initialize"] = initialize
+    rebind("initialize", original, initialize)
     wrap(deepspeed.DeepSpeedEngine, "__init__", _warn_of_unread_blocks)
 
 

@@ -194,7 +194,7 @@ def test_the_bytes_of_a_wrapped_optimizer(tmp_path: Path) -> None:
         assert_counts(found, WRAPPED, column)
 
 
-@pytest.mark.parametrize(("column", "text"), enumerate((DEFAULT, FAR)), ids=["default", "far"])
+@pytest.mark.parametrize(("column", "text"), [(0, DEFAULT), (1, FAR)], ids=["default", "far"])
 def test_the_bytes_under_the_prefix(column: int, text: str) -> None:
     assert_counts(run_ranks(2, prefixed, text)[0], PREFIXED, column)
 
