@@ -21,6 +21,8 @@ from consensus_opt.migrations.records import upgrade
 
 type Table = NDArray[Any]
 """Records as a structured array, with the names of ``RoundRecord``'s fields."""
+type Column = NDArray[np.float64]
+"""One of their fields. Without this type, mypy takes a minute for a nested call of NumPy."""
 
 _REQUIRED = "step", "round", "exchanges", "bytes_sent", "wait_seconds"
 _NUMBERS = (

@@ -14,7 +14,7 @@ from matplotlib.ticker import EngFormatter, MaxNLocator, PercentFormatter, StrMe
 from numpy.typing import NDArray
 
 from consensus_opt.cli.report import text, traffic, waiting
-from consensus_opt.cli.report.files import Table
+from consensus_opt.cli.report.files import Column, Table
 from consensus_opt.cli.report.run import Run, steps_of
 
 _OURS, _REFERENCE, _SLOW, _OTHERS = "#0072b2", "#333333", "#d55e00", "#b0b0b0"
@@ -34,7 +34,7 @@ class _Pooled:
     def mean(self, values: NDArray[Any]) -> NDArray[Any]:
         return self.ratio(values, np.ones(len(values)))
 
-    def ratio(self, above: NDArray[Any], below: NDArray[Any]) -> NDArray[Any]:
+    def ratio(self, above: Column, below: Column) -> Column:
         """Return the ratio of the sums over the records that have both; NaN without any."""
         is_known = np.isfinite(above + below)
         a, b = (np.add.reduceat(np.where(is_known, v, 0), self._starts) for v in (above, below))
@@ -85,7 +85,8 @@ def _distance(axes: Axes, run: Run) -> None:
     if len(rounds) > _POINTS:
         band = pooled.extremes(rounds[name])
         axes.fill_between(pooled.steps, *band, color=_OURS, alpha=0.2, lw=0, label="its range")
-    aim = rounds["push"] / np.where(rounds["pull"] > 0, rounds["pull"], np.nan)
+    pull: Column = rounds["pull"]
+    aim = rounds["push"] / np.where(pull > 0, pull, np.nan)
     for label, values in ("target", rounds["target"]), ("aim: push ÷ pull", aim):
         if (values > 0).any():
             axes.plot(pooled.steps, pooled.mean(values), "--", color=_REFERENCE, label=label)

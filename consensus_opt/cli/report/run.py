@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from consensus_opt.cli.report.files import File, Table
+from consensus_opt.cli.report.files import Column, File, Table
 from consensus_opt.cli.report.words import counted, listed
 
 _CLOCK_SKEW = 60.0
@@ -132,11 +132,13 @@ def _processes(files: Sequence[File], notes: list[str]) -> Iterator[_Process]:
     parts = defaultdict[float, list[tuple[str, Table]]](list)
     repeated = 0
     for name, table, _ in files:
-        if len(older := table[np.isnan(table["started"] + table["time"])]):
+        times: Column = table["started"] + table["time"]
+        if len(older := table[np.isnan(times)]):
             yield _Process(name, kept := _latest(older), -math.inf, -math.inf)
             repeated += len(older) - len(kept)
-        for started in np.unique(table["started"][np.isfinite(table["started"] + table["time"])]):
-            parts[started].append((name, table[table["started"] == started]))
+        starts: Column = table["started"]
+        for started in np.unique(starts[np.isfinite(times)]).tolist():
+            parts[started].append((name, table[starts == started]))
     for started, found in parts.items():  # a file may have been rotated or copied
         table = np.concatenate([part for _, part in found])
         table = _latest(table[np.argsort(table["time"], kind="stable")])
@@ -249,7 +251,8 @@ def _pool_step_times(rounds: Table, tables: list[Table]) -> None:
     """Give each record the extremes that any rank saw: gossip compares only neighbours."""
     places = [np.searchsorted(rounds["round"], table["round"]) for table in tables]
     for table, at in zip(tables, places, strict=True):
-        rounds["fastest_step"][at] = np.fmin(rounds["fastest_step"][at], table["fastest_step"])
+        fastest: Column = rounds["fastest_step"]
+        fastest[at] = np.fmin(fastest[at], table["fastest_step"])
         is_slower = table["slowest_step"] > np.nan_to_num(rounds["slowest_step"][at])
         for name in "slowest_step", "slowest_rank":
             rounds[name][at[is_slower]] = table[name][is_slower]
