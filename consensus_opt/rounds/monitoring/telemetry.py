@@ -5,6 +5,8 @@ numbers that the round has already computed: telemetry sends no message, so rank
 sinks freely (usually rank 0 writes).
 """
 
+from __future__ import annotations  # so that vars(RoundRecord) names the fields
+
 import json
 import math
 from collections.abc import Callable, Sequence
