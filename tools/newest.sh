@@ -28,4 +28,4 @@ for release in $releases; do
 done
 trap 'say "tested $summary"' EXIT
 say "testing $summary"
-"$@" -o testpaths="tests/engines tests/frameworks tests/distributed/backends/test_nccl_backend.py"
+"$@" -o testpaths="tests/engines tests/frameworks"

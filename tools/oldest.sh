@@ -11,7 +11,7 @@ source tools/env.sh
 
 # All other packages keep their tested releases, except those whose release torch chooses.
 mkdir -p "$VENV"
-grep -vE '^(torch|deepspeed|sympy|triton)==' constraints.txt >"$CONSTRAINTS"
+grep -vE '^(torch|deepspeed|sympy|triton|nvidia-.*|cuda-.*)==' constraints.txt >"$CONSTRAINTS"
 sed -nE 's/.*"(torch|deepspeed)>=([0-9.]+)".*/\1==\2/p' pyproject.toml >>"$CONSTRAINTS"
 install_for_tests "$(cksum <"$CONSTRAINTS")"
 

@@ -26,7 +26,6 @@ from tests.support.launchers import launch_loosely
 POLL_SECONDS = 0.05
 LONG_ENOUGH = 30 * POLL_SECONDS
 """Four times as long as the watchdog needs to be sure."""
-needs_recorder = pytest.mark.skipif(torch.__version__ < "2.9", reason="gloo records no calls")
 ADVICE = "write consensus-opt run --method quantized_gradients"
 
 
@@ -65,7 +64,7 @@ def run(launcher: str, habit: str) -> Any:
 @pytest.mark.parametrize(
     "launcher",
     [
-        pytest.param("torchrun", marks=needs_recorder),
+        "torchrun",
         pytest.param("horovodrun-gloo", marks=pytest.mark.horovod),
     ],
 )
@@ -80,7 +79,6 @@ def test_the_error_names_the_step_the_barrier_and_the_prefix_that_works(launcher
     assert ADVICE in in_script
 
 
-@needs_recorder
 def test_ranks_in_different_calls_of_the_script_get_the_error_too() -> None:
     job = run("torchrun", "logs")
     assert job.status != 0
@@ -108,7 +106,7 @@ def send_to_rank_0(rank: int) -> None:
 
 
 def filter_in_python(seconds: float) -> None:
-    """Under Python 3.11 this loop is mostly found at a jump, which has no line number."""
+    """This loop may be found at a jump, which has no line number."""
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         for number in range(100_000):
@@ -131,7 +129,6 @@ def branch_after_other_calls(rank: int, method: str, call: str, log: Path) -> No
         step()
 
 
-@needs_recorder
 @pytest.mark.parametrize(
     ("method", "call"), [("local_sgd(1)", "barrier"), ("gossip_sgd('ring')", "broadcast")]
 )

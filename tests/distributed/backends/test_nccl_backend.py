@@ -62,7 +62,7 @@ def make_the_real_backend(rank: int) -> tuple[torch.device, int]:
 
 @pytest.mark.skipif(
     torch.__version__ < (2, 16) or not dist.is_nccl_available(),
-    reason="needs torch 2.16 for CUDA, as in `make newest`",
+    reason="needs torch 2.16 for CUDA",
 )
 def test_R243_the_real_backend_has_the_device_and_waits_for_no_peer() -> None:
     assert run_ranks(1, make_the_real_backend) == [(DEVICE, 0)]

@@ -60,8 +60,7 @@ def preload() -> None:
     kept: dict[str, ModuleType] = {}
     atexit.register(lambda: [sys.modules.pop(name, None) for name in kept])  # runs last
     for name in MODULES:
-        with suppress(ModuleNotFoundError):  # the oldest torch lacks some of them
-            importlib.import_module(name)
+        importlib.import_module(name)
     kept |= {k: v for k, v in sys.modules.items() if k not in ("sys", "builtins", "__main__")}
     skip_teardown(kept)
     index_modules()
