@@ -100,16 +100,15 @@ class Translation(Extension):
             changes |= _raised_settings(optimizer, context.transport.size, factors)
         self._noted = factors
         if new := [text for name, text in changes.items() if name not in named]:
+            step = state.clock + (not context.method.mix_first)
+            line = f"In step {step}, rescaling {' and '.join(new)}."
+            if not named:
+                line += (
+                    f" Later steps may differ; {type(optimizer).__name__}'s param_groups keep your "
+                    f"values, and {context.spell('translate', False)} turns this off."
+                )
             named.update(changes)
-            LOG.log(
-                context.diagnostics.routine_level,
-                "consensus_opt: In step %d, rescaling %s. Later steps may differ; %s's "
-                "param_groups keep your values, and %s turns this off.",
-                state.clock + (not context.method.mix_first),
-                " and ".join(new),
-                type(optimizer).__name__,
-                context.spell("translate", False),
-            )
+            LOG.log(context.diagnostics.routine_level, "consensus_opt: %s", line)
 
     def factors(self, context: Context, state: State, is_compiled: bool) -> Factors | None:
         """Return the factors, or None to keep the settings. A compiled step's rarely change."""

@@ -298,3 +298,13 @@ def test_the_log_names_the_step_in_which_the_rate_first_rises(
     run.optimizer.log_summary()
     assert caplog.text.count("rescaling multiplied") == 1
     assert "In step 3, rescaling multiplied the learning rate by 1.25." in caplog.text
+
+
+def test_only_the_first_change_says_how_to_turn_rescaling_off(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    run = Run(streaming(), 4, partial(torch.optim.AdamW, lr=0.01)).train(2)
+    run.optimizer.param_groups[0]["lr"] = 0.008
+    run.train(1)
+    said = [line for line in caplog.messages if "rescaling" in line]
+    assert ["translate=False turns this off" in line for line in said] == [True, False]
