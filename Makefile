@@ -29,7 +29,7 @@ test: test-setup ## lint, and the quick tests under every launcher (5 minutes)
 	@($(call BESIDE_LINT,$(PYTEST) --suite quick $(ARGS))); status=$$?; \
 		sed -n 's/^#> //p' tests/quick.txt; exit $$status
 
-test-all: test-setup ## lint, and every test in its short variant (30 minutes; ARGS="-k ring" for some)
+test-all: test-setup ## lint, and every test in its short variant (an hour; ARGS="-k ring" for some)
 	@$(call BESIDE_LINT,$(PYTEST) --durations=15 $(ARGS))
 
 test-long: test-setup ## every test in its long variant: all combinations, and fresh random examples
