@@ -4,6 +4,7 @@ A test says what it needs by a marker (mpi, horovod, deepspeed). Where that is m
 left out and the header says so; in CI the run fails instead, so that nothing goes untested unseen.
 """
 
+import atexit
 import gc
 import logging
 import os
@@ -83,6 +84,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 def pytest_collection_finish() -> None:
     gc.freeze()  # or each garbage collection walks through all that was imported
+    atexit.register(gc.unfreeze)  # or Triton lists its frozen objects as leaks
 
 
 @pytest.fixture(autouse=True)

@@ -6,6 +6,7 @@ A worker is a module of tests/ whose ``main()`` calls ``report(rank, value)`` on
 import gc
 import os
 import pickle
+import re
 import tempfile
 import traceback
 import warnings
@@ -20,6 +21,10 @@ from tests.support.differences import WARNING, without_differences
 
 RARE_CYCLES = {"HOROVOD_CYCLE_TIME": "8"}
 """For jobs that seldom call Horovod: with its default of 1 ms, polling takes much of their time."""
+_LEAKS = re.compile(
+    r"(nanobind: | - leaked | - \.\.\. skipped ).*\n|See https://nanobind\S*?\.html"
+)
+"""What Triton prints at the exit of a rank that has frozen its objects; it would hide an error."""
 _FOLDER = "CONSENSUS_OPT_REPORTS"
 
 
@@ -81,7 +86,7 @@ def launch_loosely(
         reports = [_read(Path(folder, str(rank))) for rank in range(n)]
     unexpected = [line for line in run.output.splitlines() if WARNING in line]
     assert not unexpected, unexpected
-    return Job(run.status, run.output, run.seconds, reports)
+    return Job(run.status, _LEAKS.sub("", run.output), run.seconds, reports)
 
 
 def report(rank: int, value: Any) -> None:

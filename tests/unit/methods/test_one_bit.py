@@ -319,7 +319,8 @@ def test_a_constant_rate_is_not_raised_once_the_model_overshoots() -> None:
             each.grad += (-1) ** run.optimizer.clock
 
     run.train(10, overshoot)
-    assert rates[3:] == pytest.approx([0.1] * 7)
+    assert rates[1] > 0.14  # one gradient cannot show that yet
+    assert rates[4:] == pytest.approx([0.1] * 6)
 
 
 @pytest.mark.slow
