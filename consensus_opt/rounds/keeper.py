@@ -259,9 +259,6 @@ class Keeper(ABC):
     def open_call_counter(self) -> None:
         """Begin to count the collective calls of a node whose ranks share their state."""
 
-    def restart_call_counter(self) -> None:
-        """Restart that count, because the ranks have made different numbers of calls."""
-
     # ------------------------------------------------------------------ steps
 
     def skip_step(self) -> None:

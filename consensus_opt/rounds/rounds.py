@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -34,7 +34,6 @@ from consensus_opt.rounds.extensions import control_variates, extensions_of
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.keeper import Keeper
-from consensus_opt.rounds.node_loads import NodeLoads, Replaced, turn_of
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.plan import is_due, plan, steps_without_round
 from consensus_opt.rounds.state import NO_STEPS, State
@@ -45,8 +44,22 @@ from consensus_opt.rounds.streaming.meter import Meter
 from consensus_opt.rounds.streaming.parts import is_awaited, part_of, repeats
 from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.call_counter import call_counter
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.tensors import without_autocast
 from consensus_opt.transports.transport import Transport
+
+
+class _Replaced(NamedTuple):
+    """What a load or a reset has replaced, and the other ranks of the node may still have."""
+
+    state: State
+    flight: Flight | None
+    deferred: Deferred | None
+    has_agreed: bool
+    has_stepped: bool
+    watched: int | None
+    variates: control_variates.Variates
 
 
 class Rounds(Keeper):
@@ -58,7 +71,7 @@ class Rounds(Keeper):
         super().__init__(inventory, method)
         self._extensions = extensions_of(method)
         self._flight: Flight | None = None
-        self._node_loads = NodeLoads()
+        self._replaced: _Replaced | None = None
         self._scratch = BufferStore()
         self._backups: list[tuple[Buckets, Buckets]] = []  # (tensors, their copy) for a rollback
         self._has_launched = False  # whether the next step's round has had its check already
@@ -440,17 +453,17 @@ class Rounds(Keeper):
         before = self.state
         has_agreed = self.checks.has_agreed
         loaded = from_dict(self.context, saved)
-        self._node_loads.keep(self._present)
+        self._keep_until_next_call()
         self._forget_flight()
         if loaded.clock != before.clock:
             self.context.diagnostics.watch(None)
         self._resume(loaded)
-        if turn_of(self.state) == turn_of(before) and not self.context.method.remembers_others:
+        if _turn_of(self.state) == _turn_of(before) and not self.context.method.remembers_others:
             # Workers that have not loaded go on to compare headers with their neighbours only.
             self.checks.has_agreed = has_agreed and not self.context.method.adds_differences
 
     def reset_memory(self) -> None:
-        self._node_loads.keep(self._present)
+        self._keep_until_next_call()
         self.assign(buffers=BufferStore(), outer=None, compressors=(), writes=Writes())
         self.drop_flight()
         super().reset_memory()
@@ -473,29 +486,51 @@ class Rounds(Keeper):
     # ------------------------------------------------------------------ the ranks of a node
 
     def open_call_counter(self) -> None:
-        self._node_loads.open(self.context, self.state)
-
-    def restart_call_counter(self) -> None:
-        if self._node_loads.counter is not None:
-            self._node_loads.counter.restart()
+        """This follows a check at the start, whose clock ranks that have not loaded adopt."""
+        context = self.context
+        if (replaced := self._replaced) is not None:
+            adopted = {name: getattr(self.state, name) for name in ("clock", "exchanges", "period")}
+            self._replaced = replaced._replace(state=replaced.state._replace(**adopted))
+        if self.checks.counter is None and context.ranks_per_node > 1 and not context.is_elastic:
+            self.checks.counter = call_counter(context.transport.levels()[0])
 
     def begin_call(self) -> None:
-        """Begin a step or another collective call; take back a load that the node has not made."""
-        if replaced := self._node_loads.begin_call(self.context.transport, self.state):
+        """Begin a step or another collective call; take back a load that the node has not made.
+
+        The method's state belongs to a node, whose ranks share each message and have to apply the
+        same rounds. So a load or a reset of that state counts only if all ranks of the node make it
+        before their next collective call. Otherwise new weights are a write like any other. The
+        inner optimizer keeps what was loaded, as under DistributedDataParallel.
+        """
+        replaced = self._replaced
+        self._replaced = None
+        if (counter := self.checks.counter) is None:
+            return
+        if replaced is None:
+            counter.enter()
+        elif not (counter.do_all_ask() and self._has_turn_of_node()):
             self._take_back(replaced)
 
-    def _present(self) -> Replaced:
-        return Replaced(
-            self.state,
-            self._flight,
-            self.checks.deferred,
-            self.checks.has_agreed,
-            self._has_stepped,
-            self.context.diagnostics.watched,
-            control_variates.of(self.context.engine.state),
-        )
+    def _has_turn_of_node(self) -> bool:
+        """Tell whether all ranks of this node have loaded one step, or have reset; collective."""
+        self.context.transport.wait_for_round()
+        rows = gather_numbers(self.context.transport.levels()[0], _turn_of(self.state))
+        return bool((rows == rows[0]).all())
 
-    def _take_back(self, replaced: Replaced) -> None:
+    def _keep_until_next_call(self) -> None:
+        """Remember what a load or a reset is about to replace."""
+        if self.checks.counter is not None and self._replaced is None:
+            self._replaced = _Replaced(
+                self.state,
+                self._flight,
+                self.checks.deferred,
+                self.checks.has_agreed,
+                self._has_stepped,
+                self.context.diagnostics.watched,
+                control_variates.of(self.context.engine.state),
+            )
+
+    def _take_back(self, replaced: _Replaced) -> None:
         loaded = self.state.clock
         self.state = replaced.state
         self._flight = replaced.flight
@@ -528,9 +563,8 @@ class Rounds(Keeper):
 
     def take_over(self, old: Keeper, is_named: bool) -> None:
         super().take_over(old, is_named)
-        if isinstance(old, Rounds):
-            self._node_loads = NodeLoads(old._node_loads.counter)
-            self.checks.to_broadcast = old.checks.to_broadcast
+        self.checks.counter = old.checks.counter
+        self.checks.to_broadcast = old.checks.to_broadcast
 
     def inherit(self, old: Keeper) -> None:
         kind = model_compressor(self.context.method.compress)
@@ -545,7 +579,8 @@ class Rounds(Keeper):
         self, transport: Transport, shards: Transport | None = None, restarted: bool = False
     ) -> None:
         super().connect(transport, shards, restarted)
-        self._node_loads = NodeLoads()
+        self.checks.counter = None
+        self._replaced = None
 
     def _set_rank(self, workers: int, worker: int | None) -> None:
         if self.state.worker != worker and self.context.method.remembers_others:
@@ -601,3 +636,8 @@ class Rounds(Keeper):
         """Free the scratch buffers of rounds, unless a round is in flight."""
         if self._flight is None:
             self._scratch = BufferStore()
+
+
+def _turn_of(state: State) -> list[float]:
+    """Return the numbers that determine which messages a rank sends next."""
+    return [state.clock, state.exchanges, state.launched is not None]

@@ -6,7 +6,7 @@ the check, and sends it with its payload.
 
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -22,34 +22,16 @@ from consensus_opt.rounds.agreement.handshake import (
     agreement,
     describe,
 )
-from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.fixed_workers import FixedWorkers
 from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.state import Period, State
 from consensus_opt.rounds.streaming import ahead
 from consensus_opt.transports.buckets import Buckets
+from consensus_opt.transports.call_counter import CallCounter
 from consensus_opt.transports.pipeline import broadcast
 from consensus_opt.transports.tensors import distinct
+lazy from consensus_opt.rounds.keeper import Keeper
 
 Sends = list[list[Tensor]]
-
-
-class Owner(Protocol):
-    """What :class:`Checks` needs of ``Keeper``."""
-
-    context: Context
-    state: State
-    workers: FixedWorkers
-
-    def assign(self, **changes: Any) -> None: ...
-    def begin_period(self, clock: int, lr: float | None = None) -> None: ...
-    def sends(self, at: State) -> Sends: ...
-    def gather_in_node(self) -> None: ...
-    def drop_flight(self) -> None: ...
-    def reset_shared_state(self, why: str) -> None: ...
-    def begin_call(self) -> None: ...
-    def open_call_counter(self) -> None: ...
-    def restart_call_counter(self) -> None: ...
 
 
 class Start(NamedTuple):
@@ -73,15 +55,17 @@ class Checks:
 
     Attributes:
         deferred: The check that was sent with the round in flight, and that round.
+        counter: Counts the collective calls of a node whose ranks share their state.
         to_broadcast: New parameters, to which the next round gives rank 0's values.
         has_agreed: Whether this rank's clock is known to equal the others'.
         lead: Steps by which its next check moves all clocks on: it has loaded a later step alone.
         last_call: The call of this rank's last check.
     """
 
-    def __init__(self, owner: Owner) -> None:
+    def __init__(self, owner: Keeper) -> None:
         self._owner = owner
         self.deferred: Deferred | None = None
+        self.counter: CallCounter | None = None
         self.to_broadcast: list[Tensor] = []
         self.has_agreed = False
         self.lead = 0
@@ -234,8 +218,8 @@ class Checks:
             is_in_step = all(CALLS[int(each.call)] is not Call.ENDED for each in check.headers)
             return agreed
         finally:
-            if not is_in_step:
-                self._owner.restart_call_counter()
+            if not is_in_step and self.counter is not None:
+                self.counter.restart()
 
     def _discard_round(self) -> None:
         """Discard a round that went ahead, and the error feedback that it has changed."""
