@@ -92,11 +92,6 @@ class Method:
     round_trip: int = field(default=1, repr=False)  # the timing shows it
 
     @property
-    def takes_plain_mean(self) -> bool:
-        """Whether average, force and control are the default: no round has anything to decide."""
-        return (self.average, self.force, self.control) == (AllReduce(), Force(), Fixed(1))
-
-    @property
     def weighs_by(self) -> str | None:
         """What the average weighs workers by: "loss", "gradients", or None for equal weights."""
         return getattr(self.average, "by", None)

@@ -16,15 +16,12 @@ from consensus_opt.rounds.agreement.handshake import describe
 from consensus_opt.rounds.common_values import LatestMean
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.guard import Guard
-from consensus_opt.rounds.link_timer import LinkTimer
 from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
 from consensus_opt.rounds.monitoring.job import JobDescription
 from consensus_opt.rounds.parameters import Inventory, Named
 from consensus_opt.rounds.probes import Searched
 from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.rounds.streaming.meter import Meter
-from consensus_opt.rounds.streaming.write_back import AddDecoded, AddDifference
-from consensus_opt.rounds.write_back import AddChange, KeepWrites, WriteBack
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.tensors import addresses, distinct, layout
 from consensus_opt.transports.transport import Transport
@@ -70,7 +67,6 @@ class Context:
         guard: Lets one collective call run at a time.
         diagnostics: Warns of misconfiguration; no result depends on it.
         latest_mean: Keeps the mean of each round, if ``consensus-opt run`` asks for it.
-        link_timer: Times the messages of rounds, if ``times_link``.
         join: The policy for uneven inputs, "continue" or "stop"; None outside join().
         order: The position of each parameter in a round, by name, as all ranks have agreed.
         replicated: Names of plain tensors that are identical on all shards of the replica.
@@ -95,13 +91,7 @@ class Context:
     shards_overlap: bool = False
     saves_method: bool = False
     latest_mean: LatestMean = field(default_factory=LatestMean)
-    link_timer: LinkTimer = field(default_factory=LinkTimer)
     _cache: _Cache = field(default_factory=_Cache, init=False)
-
-    @cached_property
-    def takes_plain_mean(self) -> bool:
-        """``method.takes_plain_mean``, cached because each round reads it."""
-        return self.method.takes_plain_mean
 
     @cached_property
     def times_link(self) -> bool:
@@ -115,13 +105,6 @@ class Context:
             return ""
         same = {"worker": self.transport.rank, "method": repr(self.method), "join": self.join}
         return describe(same)
-
-    def write_back(self, background: bool) -> type[WriteBack]:
-        if self.method.adds_differences:
-            return AddDecoded if model_compressor(self.method.compress) else AddDifference
-        if not background:
-            return WriteBack
-        return AddChange if self.method.delay > 1 else KeepWrites
 
     @cached_property
     def ranks_per_node(self) -> int:

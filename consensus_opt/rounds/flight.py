@@ -22,7 +22,7 @@ from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.plan import Plan
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming import meter, parts
-from consensus_opt.rounds.write_back import Staging, WriteBack
+from consensus_opt.rounds.write_back import WriteBack
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.pipeline import Pipeline, Preamble
 from consensus_opt.transports.transport import Pending, Transport
@@ -57,7 +57,7 @@ class Flight:
         self.request = 0
         self.risk = 0
         self._is_gathered = False
-        self._timed = context.link_timer.latest if context.times_link else None
+        self._timed = context.timer.latest_round if context.times_link else None
         x = write_back.parameters
         keeps = context.method.average_keeps
         self._buffers = self._originals = {name: start.buffers.get(name, x) for name in keeps}
@@ -82,17 +82,12 @@ class Flight:
     def _stage(self, is_hard: bool) -> None:
         # NCCL starts kernels in the order of their calls, so the model's own collectives would wait
         # for all buckets but the last. There a round is one message, and is gathered when applied.
-        plan = self.plan
-        transport = self.context.transport
-        compressor = next(iter(plan.compressors), Compressor())
-        on_nccl = transport.waits_on_device and self.write_back.x.device.type == "cuda"
-        is_flat = on_nccl and self.write_back.in_background and is_hard
-        is_flat = is_flat and not compressor.is_stateful
-        multiple = _ALIGNMENT * self.context.ranks_per_node if is_flat else 0
-        mixing = plan.matrices[0] if plan.matrices else None
-        how = plan.part, plan.strength, compressor, transport, mixing
-        spares_link = self.context.method.follows_link
-        self.write_back.stage(Staging(*how, multiple, self._only_sends, spares_link))
+        context = self.context
+        on_nccl = context.transport.waits_on_device and self.write_back.x.device.type == "cuda"
+        is_stateful = any(each.is_stateful for each in self.plan.compressors[:1])
+        is_flat = on_nccl and self.write_back.in_background and is_hard and not is_stateful
+        multiple = _ALIGNMENT * context.ranks_per_node if is_flat else 0
+        self.write_back.stage(context, self.plan, multiple, is_read_only=self._only_sends)
 
     def launch(self, sends: Sequence[Tensor] = (), check: Preamble | None = None) -> None:
         """Start the parameters' buckets, then those of the extensions' ``sends``.
@@ -183,7 +178,7 @@ class Flight:
         if plan.weight is not None and not self._needs_mean:
             values = weighted(values, plan.weight)
         across, shard, _ = self.context.transport.share(values, values)
-        return compressor.send(across, shard, plan.matrices[0] if plan.matrices else None)
+        return compressor.send(across, shard, plan.mixing)
 
     def _transfer(self, bucket: int, compressor: Compressor) -> Iterator[Pending]:
         values, result = self.write_back.read(bucket)

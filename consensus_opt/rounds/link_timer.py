@@ -75,16 +75,3 @@ class TimedRound:
             return RoundTimes()
         seconds = begun.elapsed_time(ended) / 1000
         return times._replace(payload_seconds=seconds - header if self._is_ahead else seconds)
-
-
-class LinkTimer:
-    """Holds the times of the ``latest`` round until the next header takes them."""
-
-    def __init__(self) -> None:
-        self.latest: TimedRound | None = None
-
-    def begin(self, transport: Transport, is_ahead: bool) -> TimedRound | None:
-        """Begin to time a new round, and return the one before."""
-        earlier = self.latest
-        self.latest = TimedRound(transport, is_ahead)
-        return earlier

@@ -47,7 +47,7 @@ class Spread(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """What a round will do; by default, give every worker the mean of all.
+    """What a round will do.
 
     Attributes:
         clock: The step to which it belongs.
@@ -69,14 +69,19 @@ class Plan(NamedTuple):
     part: Part
     compressors: Sequence[AnyCompressor]
     forgets_frozen: bool
-    pull: float = 1.0
-    push: float = 0.0
+    pull: float
+    push: float
     outcome: Outcome = Outcome(1)
     matrices: Sequence[MixingMatrix] | None = None
     weight: Tensor | None = None
     spread: Spread | None = None
     strength: float = 1.0
     measured: Measured | None = None
+
+    @property
+    def mixing(self) -> MixingMatrix | None:
+        """The graph of the first exchange; None for an all-reduce."""
+        return self.matrices[0] if self.matrices else None
 
 
 def is_due(context: Context, state: State) -> bool:
@@ -105,11 +110,8 @@ def plan(context: Context, state: State, x: Buckets, part: Part) -> Plan:
     is_streamed = context.method.adds_differences
     cycles = _FROZEN_CYCLES * part.total
     forgets_frozen = not is_streamed or state.exchanges % cycles + part.size >= cycles
-    planned = Plan(state.clock, lr, changes, part, compressors, forgets_frozen)
-    if context.takes_plain_mean:
-        return planned
     pull, push = _strengths(context, state, lr, changes["peak_lr"])
-    planned = planned._replace(pull=pull, push=push)
+    planned = Plan(state.clock, lr, changes, part, compressors, forgets_frozen, pull, push)
     if not is_streamed:
         return _decide(context, state, x, planned)
     matrices = context.method.average.matrices(context.transport.size, parts.cycle(context, state))

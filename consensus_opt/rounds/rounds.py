@@ -43,6 +43,7 @@ from consensus_opt.rounds.streaming import ahead, feedback
 from consensus_opt.rounds.streaming.meter import Meter
 from consensus_opt.rounds.streaming.parts import is_awaited, part_of, repeats
 from consensus_opt.rounds.streaming.writes import Writes
+from consensus_opt.rounds.write_back import write_back_for
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.call_counter import call_counter
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
@@ -261,7 +262,7 @@ class Rounds(Keeper):
         """Plan the round that begins from ``at``, and send its first buckets."""
         context = self.context
         agreed, x, sends, check = start
-        write_back = context.write_back(background)(x, snapshot, self._scratch)
+        write_back = write_back_for(context.method, background)(x, snapshot, self._scratch)
         if context.is_elastic and not write_back.in_background:
             self._back_up(x, sends)
         sent = context.traffic()[0]

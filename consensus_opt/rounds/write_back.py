@@ -1,47 +1,24 @@
 """Where a round reads its values, and how its result reaches the parameters.
 
-Those of streamed rounds are in ``streaming/write_back.py``. ``AddChange`` and ``AddDifference``
-have different rounding errors, and cannot be merged: resumed runs have to be bitwise identical.
+``AddChange`` and ``AddDifference`` have different rounding errors, and cannot be merged: resumed
+runs have to be bitwise identical.
 """
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import NamedTuple
+from itertools import chain, groupby
 
 import torch
 from torch import Tensor
 
-from consensus_opt.compression.parameters import AnyCompressor
-from consensus_opt.compression.parameters.plain import Part
+from consensus_opt.compression.parameters import Compressor, ModelCompressor, model_compressor
+from consensus_opt.methods import Method
 from consensus_opt.rounds.buffers import BufferStore
-from consensus_opt.topology.mixing_matrix import MixingMatrix
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.plan import Plan
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.gates import common_gate
 from consensus_opt.transports.transport import Pending, Transport
-
-
-class Staging(NamedTuple):
-    """How a round wants its values prepared.
-
-    Attributes:
-        part: The elements that the round sends.
-        strength: The factor of the part's pull.
-        compressor: The compressor of the model, or of the first bucket.
-        transport: Reaches the other workers.
-        mixing: The graph of the first exchange; None for an all-reduce.
-        multiple: If not 0, they lie in one flat buffer for each dtype, padded to a multiple of it.
-        is_read_only: Whether they stay unchanged until the round is applied.
-        spares_link: Whether a new reference copy may be sent rounded.
-    """
-
-    part: Part
-    strength: float
-    compressor: AnyCompressor
-    transport: Transport
-    mixing: MixingMatrix | None
-    multiple: int
-    is_read_only: bool
-    spares_link: bool = False
 
 
 class WriteBack:
@@ -55,7 +32,7 @@ class WriteBack:
         in_background: Whether the model may compute while the round is in flight.
         adds_differences: Whether the result is ``average - value``, and not the new values.
         x: The values of the round; in ``applying`` its result.
-        flat: Flat buffers with the values and for the result, if ``Staging`` asked for them.
+        flat: Flat buffers with the values and for the result, if ``stage`` was asked for them.
         gate: A streamed round leaves the parameters as they are if this holds False.
     """
 
@@ -68,8 +45,12 @@ class WriteBack:
         self.scratch = scratch
         self.flat: list[tuple[Tensor, Tensor]] = []
 
-    def stage(self, staging: Staging) -> None:
-        """Prepare the values that are sent."""
+    def stage(self, context: Context, plan: Plan, multiple: int, is_read_only: bool) -> None:
+        """Prepare the values that are sent.
+
+        If ``multiple`` is not 0, they lie in one flat buffer for each dtype, padded to a multiple
+        of it. With ``is_read_only`` they stay unchanged until the round is applied.
+        """
 
     def read(self, bucket: int) -> tuple[Tensor, Tensor]:
         """Return the values of a bucket, and the tensor for its result."""
@@ -116,12 +97,12 @@ class _OnCopy(WriteBack):
 
     in_background = True
 
-    def stage(self, staging: Staging) -> None:
+    def stage(self, context: Context, plan: Plan, multiple: int, is_read_only: bool) -> None:
         source = self._snapshot or self.parameters
-        if self._snapshot and staging.is_read_only:
+        if self._snapshot and is_read_only:
             self.x = self._snapshot
-        elif staging.multiple:
-            flat = self.scratch.flat("", [[row] for row in source.rows], None, staging.multiple)
+        elif multiple:
+            flat = self.scratch.flat("", [[row] for row in source.rows], None, multiple)
             self.x = source.like(flat.views)
             self.flat = [(each, each) for each in flat.buffers]
             self.x.copy_(source)
@@ -135,8 +116,8 @@ class KeepWrites(_OnCopy):
     What the script has written meanwhile is added to it, which takes the memory of one more model.
     """
 
-    def stage(self, staging: Staging) -> None:
-        super().stage(staging)
+    def stage(self, context: Context, plan: Plan, multiple: int, is_read_only: bool) -> None:
+        super().stage(context, plan, multiple, is_read_only)
         self._sent = self.scratch.flat("sent", [[row] for row in self.parameters.rows])
         if self._sent.views:
             torch._foreach_copy_(self._sent.views, self.parameters.rows)
@@ -165,3 +146,101 @@ class AddChange(_OnCopy):
             yield
         finally:
             torch._foreach_add_(parameters.rows, self.x.rows)
+
+
+class AddDifference(WriteBack):
+    """Sends one part, and computes ``x <- x + pull (average - sent)`` there."""
+
+    in_background = adds_differences = True
+
+    def stage(self, context: Context, plan: Plan, multiple: int, is_read_only: bool) -> None:
+        compressor = next(iter(plan.compressors), Compressor())
+        assert isinstance(compressor, Compressor)
+        self._part = plan.part
+        self._pull = plan.part.pull * plan.strength
+        buckets = plan.part.of(self.parameters).views
+        self._values = self.scratch.flat("values", buckets, compressor.dtype, multiple or 1)
+        self._differences = self._values
+        if compressor.dtype is None:  # a compressor with a dtype of its own works in place
+            self._differences = self.scratch.flat("differences", buckets, None, multiple or 1)
+        if multiple:
+            self.flat = list(zip(self._values.buffers, self._differences.buffers, strict=True))
+        pairs = zip(buckets, self._values.views, strict=True)
+        for _, matching in groupby(pairs, lambda pair: (pair[0][0].device, pair[0][0].dtype)):
+            sources, places = zip(*((v, _split_like(v, flat)) for v, flat in matching), strict=True)
+            torch._foreach_copy_(list(chain(*places)), list(chain(*sources)))
+
+    def read(self, bucket: int) -> tuple[Tensor, Tensor]:
+        return self._values.views[bucket], self._differences.views[bucket]
+
+    def write(self, bucket: int, result: Tensor) -> None:
+        """Leave the result where it is."""
+
+    def tensors(self) -> list[Tensor]:
+        return self._values.buffers + self._differences.buffers
+
+    def gather_in_node(self, transport: Transport) -> None:
+        """Let a closed gate clear this rank's shard: all ranks then add the same differences."""
+        if not self.flat:  # the round's thread has gathered them
+            self.share_gate(transport.levels()[:-1])
+        elif self.gate is not None:
+            for values, differences in self.flat:
+                transport.share(values, differences)[2].mul_(self.gate.to(values.device))
+            self.gate = None
+        super().gather_in_node(transport)
+
+    def copy_mean(self, parameters: Buckets, out: Buckets) -> None:
+        """Add the differences to what was sent; the workers' sums differ by a rounding error."""
+        own = self._part.of(parameters).views
+        buckets = zip(own, self._part.of(out).views, self._differences.views, strict=True)
+        for views, means, difference in buckets:
+            sent = torch.cat(views, -1).to(difference.dtype).to(views[0].dtype)
+            torch._foreach_copy_(means, _split_like(views, sent.add_(difference)))
+
+    def _update(self, parameters: Buckets) -> None:
+        if self.gate is not None:
+            for buffer in self._differences.buffers:
+                buffer.mul_(self.gate.to(buffer.device))
+        buckets = self._part.of(parameters).views
+        for views, difference in zip(buckets, self._differences.views, strict=True):
+            differences = _split_like(views, difference.to(views[0].dtype))
+            torch._foreach_add_(views, differences, alpha=self._pull)
+
+
+class AddDecoded(WriteBack):
+    """The same without a copy: a compressor of the whole model reads and adds in place."""
+
+    in_background = adds_differences = True
+
+    def stage(self, context: Context, plan: Plan, multiple: int, is_read_only: bool) -> None:
+        (compressor,) = plan.compressors
+        assert isinstance(compressor, ModelCompressor)
+        compressor.rounds_new_reference = context.method.follows_link
+        self._compressor = compressor
+        self._strength = plan.strength
+        self._tensors = compressor.encode(context.transport, self.x, plan.part, plan.mixing)
+
+    def transfer(self) -> Iterator[Pending]:
+        return self._compressor.exchange()
+
+    def tensors(self) -> list[Tensor]:
+        return self._tensors
+
+    def gather_in_node(self, transport: Transport) -> None:
+        self.gate = self._compressor.gather_with_gate(transport, self.parameters, self.gate)
+
+    def _update(self, parameters: Buckets) -> None:
+        self._compressor.apply(parameters, self._strength, self.gate)
+
+
+def _split_like(views: list[Tensor], bucket: Tensor) -> tuple[Tensor, ...]:
+    return torch.split(bucket, [view.shape[-1] for view in views], dim=-1)
+
+
+def write_back_for(method: Method, background: bool) -> type[WriteBack]:
+    """Return the class for a round of this method; a streamed one never works in place."""
+    if method.adds_differences:
+        return AddDecoded if model_compressor(method.compress) else AddDifference
+    if not background:
+        return WriteBack
+    return AddChange if method.delay > 1 else KeepWrites

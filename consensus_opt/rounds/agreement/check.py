@@ -108,8 +108,8 @@ class Check:
         self._timed: TimedRound | None = None
         self._timed_before: TimedRound | None = None
         if context.times_link and call in (Call.STEP, Call.ENDED):
-            self._timed_before = context.link_timer.begin(context.transport, is_ahead)
-            self._timed = context.link_timer.latest
+            self._timed_before = context.timer.latest_round
+            self._timed = context.timer.latest_round = TimedRound(context.transport, is_ahead)
         diagnostics = context.diagnostics
         is_step = call is Call.STEP
         self._frozen: Callable[[], float] = float

@@ -19,6 +19,7 @@ from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.plan import plan
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming import parts
+from consensus_opt.rounds.write_back import write_back_for
 from consensus_opt.transports.buckets import Buckets
 
 
@@ -59,7 +60,7 @@ def send_filler(context: Context, headers: Sequence[Header]) -> None:
     method, x, compressors = context.transport.agreed
     context = replace(context, method=method)
     state = State(BufferStore(), exchanges=int(ahead.exchanges), compressors=compressors)
-    write_back = context.write_back(background=True)(x, None, BufferStore())
+    write_back = write_back_for(method, background=True)(x, None, BufferStore())
     part = parts.part_of(context, state)
     part = part._replace(size=int(ahead.parts), steps=1, bits=int(ahead.bits))
     flight = Flight(context, state, plan(context, state, x, part), write_back)
