@@ -16,12 +16,11 @@ from consensus_opt.gradient_sync.identical import average_differing
 from consensus_opt.methods import Method, recipes
 from consensus_opt.optimizer.change import MethodChanges
 from consensus_opt.optimizer.side_by_side import Member
-from consensus_opt.optimizer.views import Workers
-from consensus_opt.optimizer.wrapper import Wrapper
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring.risks import WORDING, Risk, ends
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
+lazy from consensus_opt.optimizer.consensus_optimizer import ConsensusOptimizer
 
 
 class Choices:
@@ -38,9 +37,9 @@ class Choices:
     tuner: Tuner | None = None
     _member: Member | None = None
 
-    def __init__(self, optimizer: Wrapper, workers: Workers, changes: MethodChanges) -> None:
-        self._optimizer: Wrapper = proxy(optimizer)
-        self._workers = workers
+    def __init__(self, optimizer: ConsensusOptimizer, changes: MethodChanges) -> None:
+        self._optimizer: ConsensusOptimizer = proxy(optimizer)
+        self._workers = optimizer.workers
         self._changes = changes
 
     def restart(self) -> None:

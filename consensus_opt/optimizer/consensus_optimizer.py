@@ -6,8 +6,9 @@ backward pass, or ``Rounds``, which communicates when a round is due.
 
 import copy
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import wraps
 from typing import Any
 
 import torch
@@ -27,6 +28,12 @@ from consensus_opt.optimizer.arguments import check_kinds, warn_of_lost_state
 from consensus_opt.optimizer.change import MethodChanges, keeper_for
 from consensus_opt.optimizer.choices import Choices
 from consensus_opt.optimizer.connection import Connection
+from consensus_opt.optimizer.grad_scaler import (
+    SCALER_ATTRIBUTES,
+    ScaledStep,
+    forget,
+    refuse_inner_steps,
+)
 from consensus_opt.optimizer.join import joined, stop_with_others
 from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers
@@ -35,7 +42,6 @@ from consensus_opt.optimizer.split_models import refuse_split_model, taken_for_r
 from consensus_opt.optimizer.state_dicts import KEY
 from consensus_opt.optimizer.steps import steps
 from consensus_opt.optimizer.views import Models, Workers
-from consensus_opt.optimizer.wrapper import Wrapper
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.broadcast import Broadcast
 from consensus_opt.rounds.engine import Engine
@@ -47,6 +53,7 @@ from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.tensors import can_be_averaged
 from consensus_opt.transports.transport import Transport
 
+_SETTINGS = (bool, int, float, str, Tensor, tuple, list, dict)
 _LEFT_APART = (
     "an earlier ConsensusOptimizer has left the workers apart, and a new one would keep only "
     "worker 0's weights. To go on from their mean, write optimizer.set_method(method) instead, or "
@@ -54,7 +61,7 @@ _LEFT_APART = (
 )
 
 
-class ConsensusOptimizer(Wrapper):
+class ConsensusOptimizer(torch.optim.Optimizer):
     """Wraps an optimizer so that its worker sends few bits to the other workers.
 
     Under ``quantized_gradients()`` the workers average their gradients in each backward pass, and
@@ -98,6 +105,9 @@ class ConsensusOptimizer(Wrapper):
     mean_model: MeanModel
     _is_scripts_own = True  # False if the prefix has made it, so that a DDP still gets the hook
     _is_asked_by_dcp = False  # whether torch.distributed.checkpoint has taken its step with it
+    _step_supports_amp_scaling = True
+    _after_all: Callable[[], None] | None = None
+    """Follows each step, its hooks, and what those have deferred."""
 
     def __init__(
         self,
@@ -171,24 +181,27 @@ class ConsensusOptimizer(Wrapper):
     def _set_up(
         self, optimizer: Any, method: Method, models: list[nn.Module], engine: Engine | None = None
     ) -> None:
-        self._wrap(optimizer)
+        super().__init__(optimizer.param_groups, getattr(optimizer, "defaults", {}))
+        for name in ("param_groups", "state", "defaults"):
+            if hasattr(optimizer, name):  # __getattr__ finds those of the inner optimizer (C5)
+                delattr(self, name)
+        self._inner = optimizer
+        self._is_stepping = False
+        self._scaled: ScaledStep | None = None
+        self._last: Step | None = None
+        refuse_inner_steps(self, optimizer)
         inventory = Inventory(engine or Engine(optimizer), Models(models, self._add_models))
         # Only a copy has no engine, and that is no member of an elastic job.
         keeper = keeper_for(inventory, method, Rounds if engine is None else find_rounds)
         vars(self).update(workers=Workers(keeper), mean_model=MeanModel(optimizer, keeper))
-        self._connection = Connection(self, self.workers, self._is_scripts_own)
+        self._connection = Connection(self, self._is_scripts_own)
         self._changes = MethodChanges(self, self._connection)
-        self._choices = Choices(self, self.workers, self._changes)
+        self._choices = Choices(self, self._changes)
         self._overwritten = Overwritten()
 
     @property
     def _keeper(self) -> Keeper:
         return self.workers.keeper
-
-    @property
-    def _forwards_methods(self) -> bool:  # type: ignore[override]
-        workers = vars(self).get("workers")  # __getattr__ asks this, also of a half-made optimizer
-        return workers is not None and not workers.keeper.has_local_steps
 
     def _untrained(self, models: Sequence[nn.Module]) -> list[Tensor]:
         """Return the tensors of these modules that the engine does not hold."""
@@ -210,6 +223,17 @@ class ConsensusOptimizer(Wrapper):
                 self._keeper.checks.start(tensors, if_resumed=False)
                 if self.clock == 0:
                     self._keeper.start_local(tensors)
+
+    @property
+    def inner(self) -> torch.optim.Optimizer:
+        """The wrapped optimizer."""
+        inner: torch.optim.Optimizer = self._inner
+        return inner
+
+    @property
+    def step_applied(self) -> bool:
+        """Whether the last ``step()`` changed parameters: False after an overflow under AMP."""
+        return self._last is None or self._last.is_applied
 
     @property
     def models(self) -> list[nn.Module]:
@@ -333,7 +357,8 @@ class ConsensusOptimizer(Wrapper):
         self._overwritten.values.clear()
         step = self._scaled or Step(self._inner.step)
         vars(self)["_last"] = step
-        if self.workers.take_skip():
+        if self.workers.skips_update:
+            self.workers.skips_update = False
             step.skip()
         step.has_gradients &= not has_closure  # a closure computes them in the inner step
         step.is_compiled = is_compiled or hasattr(self._inner.step, "_torchdynamo_orig_callable")
@@ -347,6 +372,38 @@ class ConsensusOptimizer(Wrapper):
         self._choices.after_step()
         if self._keeper.context.timer.is_exposure_due:
             self._keeper.expose()
+
+    @staticmethod
+    def profile_hook_step(func: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap ``step`` and its hooks: they see unscaled gradients, and leave no scale (C12)."""
+        hooked = torch.optim.Optimizer.profile_hook_step(func)
+
+        @wraps(func)
+        def step(self: ConsensusOptimizer, *arguments: Any, **keywords: Any) -> Any:
+            own = vars(self)
+            try:
+                own["_is_stepping"] = True
+                if "found_inf" in own and own["_scaled"] is None:  # subclasses come here twice
+                    own["_scaled"] = ScaledStep(self, self._inner)
+                result = hooked(self, *arguments, **keywords)
+            except BaseException:
+                forget(self)
+                own.pop("_deferred", None)
+                raise
+            finally:
+                own.update(_scaled=None, _is_stepping=False)
+            if "_deferred" in own:
+                for action in own.pop("_deferred"):
+                    action()
+            if self._after_all is not None:
+                self._after_all()
+            return result
+
+        return step
+
+    def _defer(self, action: Callable[[], None]) -> None:
+        """Run this after the present step and all of its hooks, so that it may add hooks."""
+        vars(self).setdefault("_deferred", []).append(action)
 
     def report_loss(self, loss: float | Tensor) -> None:
         """Report the training loss of this step to methods that use it, such as ``lsgd()``.
@@ -369,6 +426,46 @@ class ConsensusOptimizer(Wrapper):
             new = [p for p in self._keeper.context.engine.start_values() if id(p) not in known]
             if self._keeper.broadcast:
                 self._keeper.add_parameters(new)
+
+    # ------------------------------------------------------------------ the inner optimizer
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Clear the gradients; allowed at any time."""
+        if set_to_none:  # torch's default; others do not take the argument
+            self._inner.zero_grad()
+        else:
+            self._inner.zero_grad(set_to_none=False)
+
+    def __getattr__(self, name: str) -> Any:
+        """Return a setting of the inner optimizer, or ``sync_lookahead``, which is local.
+
+        Under ``quantized_gradients()`` the backward pass communicates, so other methods are
+        forwarded too, such as those of ``ZeroRedundancyOptimizer``. Otherwise they raise, because
+        they would bypass the communication.
+        """
+        inner, hint = vars(self).get("_inner"), ""
+        if not _is_own(name) and hasattr(inner, name):
+            value = getattr(inner, name)
+            if name == "sync_lookahead" or value is None or isinstance(value, _SETTINGS):
+                return value
+            hint = f", and the optimizer inside has; write optimizer.inner.{name}"
+            if name.endswith("_step") and hasattr(inner, "base_optimizer"):  # of SAM
+                hint = (
+                    ", and with that of the optimizer inside no round would come; wrap what takes "
+                    "the step: optimizer.base_optimizer = ConsensusOptimizer("
+                    "optimizer.base_optimizer, ...)"
+                )
+            elif "workers" in vars(self) and not self._keeper.has_local_steps:
+                return value
+        raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}{hint}")
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Forward the assignment if only the inner optimizer has the attribute."""
+        own = _is_own(name) or name in vars(self) or hasattr(type(self), name)
+        if not own and hasattr(vars(self).get("_inner"), name):
+            setattr(self._inner, name, value)
+        else:
+            super().__setattr__(name, value)
 
     # ------------------------------------------------------------------ collective calls
 
@@ -649,3 +746,10 @@ class ConsensusOptimizer(Wrapper):
         if self.transport.drain is not None:
             twin._keeper.drain()
         return twin
+
+
+def _is_own(name: str) -> bool:
+    """Tell whether an attribute is never taken from the inner optimizer, where it may be stale."""
+    if name == "_join_config":  # torch's Join sets it, and ZeroRedundancyOptimizer reads it
+        return False
+    return name.startswith("_") or name in SCALER_ATTRIBUTES

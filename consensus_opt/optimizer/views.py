@@ -59,7 +59,7 @@ class Workers:
 
     def __init__(self, keeper: Keeper) -> None:
         self.keeper = keeper
-        self._skips_update = False
+        self.skips_update = False
         self.before_handshake: Callable[[], None] = lambda: None
 
     @property
@@ -118,13 +118,7 @@ class Workers:
 
     def skip_update(self) -> None:
         """Let the coming step leave out the inner optimizer's update; its round still runs."""
-        self._skips_update = True
-
-    def take_skip(self) -> bool:
-        """Tell whether ``skip_update`` was called since the last step."""
-        skips_update = self._skips_update
-        self._skips_update = False
-        return skips_update
+        self.skips_update = True
 
     def with_state(self, inner: dict[str, Any]) -> dict[str, Any]:
         """Return a state dict of the inner optimizer, with the method's state added."""
