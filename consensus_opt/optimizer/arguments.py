@@ -1,13 +1,11 @@
 """Checks of the arguments of ``ConsensusOptimizer`` and of its calls."""
 
 import math
-from collections.abc import Iterable
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from consensus_opt.advice import advice
 from consensus_opt.compression.parameters import compressor
 from consensus_opt.log import warn
 from consensus_opt.methods.method import Method
@@ -57,19 +55,6 @@ def check_method(method: Any, optimizer: Any) -> None:
         )
     if method.state == "quasi_global":
         check_momentum(optimizer.param_groups)
-
-
-def warn_of_sync_batch_norm(models: Iterable[nn.Module]) -> None:
-    """Warn of layers that make all ranks wait for each other in every pass."""
-    layers = (module for model in models for module in model.modules())
-    if any(isinstance(m, nn.SyncBatchNorm) and m.process_group is None for m in layers):
-        warn(
-            "model has SyncBatchNorm layers, which synchronize ranks in each forward and backward "
-            "pass, so that little is saved, and ranks with fewer batches are waited for; leave "
-            "convert_sync_batchnorm (often an option --sync-bn) out: each worker then has "
-            "statistics of its own" + advice(", and averaged() those of the mean model"),
-            stacklevel=4,
-        )
 
 
 def warn_of_lost_state(context: Context, worker: int | None) -> None:

@@ -17,7 +17,7 @@ from consensus_opt.gradient_sync.steps import GradientSteps
 from consensus_opt.methods import Method
 from consensus_opt.methods.description.reading import rebuild
 from consensus_opt.methods.description.writing import are_same, describe
-from consensus_opt.optimizer.arguments import check_method, warn_of_sync_batch_norm
+from consensus_opt.optimizer.arguments import check_method
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.optimizer.grad_scaler import ScaledStep, scalers_of
 from consensus_opt.optimizer.loads import Loads
@@ -154,8 +154,7 @@ class MethodChanges:
         context = keeper.context
         self._connection.note_method()
         context.engine.follow_method(context.method)
-        if keeper.has_local_steps:  # otherwise the ranks wait for each other anyway
-            warn_of_sync_batch_norm(context.inventory.models)
+        keeper.check_models()
         if self._loads is not None:
             self._loads.remove()
             self._loads = None

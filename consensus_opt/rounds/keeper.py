@@ -138,6 +138,9 @@ class Keeper(ABC):
     def note_load(self) -> None:
         """Take note that the optimizer has loaded a state, with or without ours."""
 
+    def check_models(self) -> None:
+        """Warn of layers that defeat the method."""
+
     def check_join(self) -> None:
         """Raise if a worker without data cannot take part in the method."""
 
@@ -223,6 +226,10 @@ class Keeper(ABC):
 
     def sends(self, at: State) -> list[list[Tensor]]:
         """Return what a round sends with each parameter."""
+        return []
+
+    def own_parameters(self) -> list[Tensor]:
+        """Return those that each worker trains by itself, and gets back after the mean model."""
         return []
 
     def report_loss(self, loss: Any) -> None:

@@ -18,11 +18,13 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.profiler import record_function
 
+from consensus_opt.advice import advice
 from consensus_opt.backends.route import Route
 from consensus_opt.compression.parameters import check_transport, model_compressor
+from consensus_opt.log import warn
 from consensus_opt.methods import Method
 from consensus_opt.methods.steering_state import SteeringState
 from consensus_opt.rounds import statistics
@@ -382,6 +384,9 @@ class Rounds(Keeper):
 
     # ------------------------------------------------------------------ between steps
 
+    def own_parameters(self) -> list[Tensor]:
+        return self.context.trained(self.state.moved)
+
     def add_parameters(self, parameters: list[Tensor]) -> None:
         """Give all ranks rank 0's values of the parameters of a new group, in the next round."""
         self.checks.to_broadcast = [*self.checks.to_broadcast, *parameters]
@@ -558,6 +563,18 @@ class Rounds(Keeper):
 
     def check_route(self, route: Route) -> None:
         route.check_within_worker()
+
+    def check_models(self) -> None:
+        layers = (module for model in self.context.inventory.models for module in model.modules())
+        if any(isinstance(m, nn.SyncBatchNorm) and m.process_group is None for m in layers):
+            warn(
+                "model has SyncBatchNorm layers, which synchronize ranks in each forward and "
+                "backward pass, so that little is saved, and ranks with fewer batches are waited "
+                "for; leave convert_sync_batchnorm (often an option --sync-bn) out: each worker "
+                "then has statistics of its own"
+                + advice(", and averaged() those of the mean model"),
+                stacklevel=4,
+            )
 
     def route_gradients(self) -> None:
         self.route.within_worker()

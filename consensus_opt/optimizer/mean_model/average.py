@@ -1,8 +1,8 @@
 """The mean of all workers, swapped in temporarily or permanently (contract C11).
 
 Beside the parameters that are trained, a model has others: frozen layers, BatchNorm statistics, an
-exponential moving average of the parameters. They are averaged where ranks differ in them, and left
-alone elsewhere, so that a frozen base is never sent.
+exponential moving average of the parameters. Each tensor is averaged if ranks differ in it, and
+left alone otherwise, so that neither a frozen base nor the model of identical workers is sent.
 """
 
 import sys
@@ -257,19 +257,10 @@ class MeanModel:
         return found | {f"{name} of the models": p for name, p in others if has_mean(p)}
 
     def _parameters(self, untrained: Named) -> list[Tensor]:
-        """Return the trained parameters, and the others in which workers differ; collective."""
+        """Return the trained parameters and the others, as far as workers differ; collective."""
         levels = self._keeper.context.transport.levels()
         found = [untrained[name] for name in common(levels, untrained)] if untrained else []
-        if not self._keeper.has_local_steps:
-            return self._differing([*self._trained(), *found], levels)
-        return distinct([*self._trained(), *self._differing(found, levels)])
-
-    def _without_equal(self, parameters: list[Tensor]) -> list[Tensor]:
-        """Return no parameter if the workers hold the same model already; a collective call."""
-        levels = self._keeper.context.transport.levels()
-        if self._keeper.has_local_steps and not self._differing(parameters, levels):
-            return []
-        return parameters
+        return self._differing([*self._trained(), *found], levels)
 
     def _differing(self, tensors: Sequence[Tensor], levels: Sequence[Transport]) -> list[Tensor]:
         """Return the tensors that are not bitwise identical on these ranks; a collective call."""
@@ -288,8 +279,7 @@ class MeanModel:
         with context.guard.hold():
             parameters = self._parameters(self._untrained())
             if snapshot is not None:
-                snapshot.add(parameters)
-            parameters = self._without_equal(parameters)
+                snapshot.add([*self._keeper.own_parameters(), *parameters])
             if parameters and may_estimate and not context.method.exact_mean:
                 estimated = write_estimates(self._keeper)
                 parameters = [each for each in parameters if id(each) not in estimated]

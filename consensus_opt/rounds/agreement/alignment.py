@@ -44,25 +44,24 @@ def differing(
 
 def _differing_positions(tensors: Sequence[Tensor], levels: Sequence[Transport]) -> list[int]:
     sums = [checksum(tensor, levels[0].batch) for tensor in tensors]
-    # A tensor is identical on all ranks if its lowest checksum equals its highest.
-    low = torch.stack([each.to(sums[0].device) for each in sums], dim=-1)
-    high = low
+    own = torch.stack([each.to(sums[0].device) for each in sums], dim=-1)
+    return _is_unequal(own, levels).nonzero().flatten().tolist()
+
+
+def _is_unequal(numbers: Tensor, levels: Sequence[Transport]) -> Tensor:
+    """Tell for each number whether its lowest value on these ranks differs from its highest."""
+    low = high = numbers
     for level in levels:
-        lows = level.gather(low)
-        highs = level.gather(high)
-        low = lows.amin(0)
-        high = highs.amax(0)
-    return (low != high).nonzero().flatten().tolist()
+        low = level.gather(low).amin(0)
+        high = level.gather(high).amax(0)
+    return low != high
 
 
 def sent_by_all(context: Context, sends: Sequence[list[Tensor]]) -> list[list[Tensor]]:
     """Leave out parameters for which some rank has no optimizer state yet."""
-    low = gather_numbers(context.transport.levels()[-1], [len(each) for each in sends])
-    high = low
-    for level in context.transport.levels()[:-1]:
-        low, high = level.gather(low.amin(0)), level.gather(high.amax(0))
-    matches = low.amin(0) == high.amax(0)
-    return [each for each, is_match in zip(sends, matches, strict=True) if is_match]
+    counts = torch.tensor([len(each) for each in sends], device="cpu")
+    differs = _is_unequal(counts, context.transport.levels())
+    return [each for each, is_missing in zip(sends, differs, strict=True) if not is_missing]
 
 
 def with_common_order(context: Context, names: set[str]) -> Context:
