@@ -37,7 +37,7 @@ class _Rule(DefaultRule):
         multiple = 1.3
         if reading.normalizes:
             multiple = float(np.interp(state.motion.persistence, (0.75, 0.87), (0.78, 0.93)))
-            multiple *= 1.12 if reading.workers == 2 else 1
+            multiple *= 1.12 if len(reading.updates) == 2 else 1
         if state.level > 1.5 and not reading.is_gossip:
             multiple *= 1.5
         target = rounded(self.tolerance * multiple * peak * (now / peak) ** 0.25)

@@ -9,7 +9,7 @@ import torch
 
 from consensus_opt.compression.parameters import LOW_RANK, ONE_BIT
 from consensus_opt.errors import integer, not_negative
-from consensus_opt.methods import streamed, tuning
+from consensus_opt.methods import tuning
 from consensus_opt.methods.auto import MAX_GAP, Auto
 from consensus_opt.methods.averaging import (
     AllReduce,
@@ -115,13 +115,35 @@ def controlled_streaming(
         )
     average = AllReduce() if topology is None else Gossip(_resolve(topology))
     control = Steering(target, max_bytes, max_exchanges, share, wait, tolerance, min_share)
-    parts = Parts(tuning.PARTS, streamed.pull_of(average, compress), delay)
+    parts = Parts(tuning.PARTS, _pull_of(average, compress), delay)
     if compress == LOW_RANK:  # a round changes all values, so no other is in flight with it
         parts = replace(parts, delay=1)
     method = Method(average=average, control=control, overlap=True, compress=compress, parts=parts)
     method = replace(method, translate=translate, exact_mean=exact_mean)
     round_trip = integer(round_trip, "round_trip", "controlled_streaming(round_trip=4)")
-    return method if round_trip == 1 else streamed.with_long_rounds(method, round_trip)
+    if round_trip == 1:
+        return method
+    if control.wait or (control.share or 0) > 1:
+        raise ValueError(
+            f"round_trip is {round_trip}, with which no step blocks, and share={control.share:g} "
+            f"with wait={control.wait} asks for that; write a share of at most 1 without wait, or "
+            "leave round_trip out"
+        )
+    # The first round comes before the first update, while the workers are still identical.
+    timing = PostLocal(1, round_trip)
+    control = replace(control, max_exchanges=0)
+    parts = replace(parts, delay=1)
+    return replace(method, timing=timing, control=control, parts=parts, round_trip=round_trip)
+
+
+def _pull_of(average: Average, compress: str | None) -> float:
+    """Return the default pull of a streamed round."""
+    if isinstance(average, AllReduce):
+        return tuning.PULL
+    if compress != "1bit":
+        return 1.0
+    is_undirected = isinstance(average.topology, Undirected)
+    return tuning.PULL_ONE_BIT_GOSSIP if is_undirected else tuning.PULL_ONE_BIT_DIRECTED
 
 
 def quantized_gradients(bits: int = 4, *, check_identical: bool = True) -> Method:
@@ -164,7 +186,7 @@ def streaming(
     period = integer(period, "period", "streaming(period=4)")
     method = controlled_streaming(share=1 / period, translate=translate, topology=topology)
     if pull is tuning.PULL:  # it was not given
-        pull = streamed.pull_of(method.average, compress)
+        pull = _pull_of(method.average, compress)
     return replace(method, compress=compress, parts=Parts(period, pull, delay))
 
 
@@ -321,7 +343,7 @@ def dppf(
         return Method(Every(period), average, force, Fixed(exchanges), **options)
     chosen: Options = {"overlap": True, "compress": "1bit", **options}
     # Signs carry 2 / pi of a difference, so a pull of 1.5 restores the paper's strengths.
-    pull = streamed.pull_of(average, "1bit") if chosen["compress"] == "1bit" else 1.0
+    pull = _pull_of(average, "1bit") if chosen["compress"] == "1bit" else 1.0
     parts = Parts(integer(period, "period", "dppf(period=4)"), pull)
     return Method(Every(1), average, force, Fixed(exchanges), parts=parts, **chosen)
 

@@ -95,9 +95,9 @@ class Steering(Control):
         """Return how many of the model's parts the next exchange sends; one before any reading."""
         return max(1, min(parts, math.floor((state.level or 0.0) * parts)))
 
-    def is_capped_by_bytes(self, reading: Reading, link: Link | None = None) -> bool:
+    def is_capped_by_bytes(self, reading: Reading, link: Link) -> bool:
         """Tell whether ``max_bytes`` is the tighter of the two limits."""
         allowed = self.max_bytes if isinstance(self.max_bytes, int) else math.inf
-        if self.follows_link and link is not None and link.is_known:
+        if self.follows_link and link.is_known:
             allowed = link.awaited_bytes if self.max_exchanges else link.hidden_bytes
         return allowed < max(1, self.max_exchanges) * reading.exchange_bytes

@@ -12,6 +12,7 @@ from typing import Literal
 from consensus_opt.methods.link import Link
 from consensus_opt.methods.motion import rounded
 from consensus_opt.methods.steering_state import Gains, Reading, SteeringState
+from consensus_opt.methods.tuning import STEP_SMOOTHING
 
 _FIRST_LEVEL_LOOSE, _FIRST_LEVEL_TIGHT = 0.5, 3.0
 """About where the level settles under a target above one step, as with Adam, and under less."""
@@ -21,8 +22,6 @@ _LEVEL_GAIN = 0.1
 """With this exponent the level averages over the noise of about ten readings."""
 _FAR = 4.0
 """When the distance exceeds this multiple of the target, as after a restart, the level doubles."""
-_STEP_SMOOTHING = 0.95
-"""The step size is an exponential moving average over about 20 updates."""
 _MAX_STEP_SPIKE = 2.0
 """The peak step size counts only up to this multiple of the current one."""
 _BLOCKING_MEAN_GAIN = 1.25
@@ -63,7 +62,13 @@ class Rule(ABC):
         return self.decide(reading, state._replace(made=0))
 
     def _link_level(self, reading: Reading, link: Link, parts: int) -> float:
-        return max(self.min_share, link_level(reading, link, parts))
+        """Return the highest level that the link allows; at least one part, and ``min_share``."""
+        if not reading.exchange_bytes:
+            return math.inf
+        if awaited := math.floor(link.awaited_bytes / reading.exchange_bytes):
+            return 1.0 + awaited
+        share = (link.hidden_bytes - reading.spare_bytes) / reading.exchange_bytes
+        return min(1.0, max(1 / parts, self.min_share, share))
 
     def _with_link(self, reading: Reading, state: SteeringState, parts: int) -> SteeringState:
         """Return the state after the link's latest sample.
@@ -87,8 +92,8 @@ class Rule(ABC):
             return state
         if reading.step:
             state = state._replace(motion=state.motion.after(reading.updates))
-        step = _STEP_SMOOTHING * state.step + (1 - _STEP_SMOOTHING) * reading.step
-        weight = _STEP_SMOOTHING * state.step_weight + (1 - _STEP_SMOOTHING)
+        step = STEP_SMOOTHING * state.step + (1 - STEP_SMOOTHING) * reading.step
+        weight = STEP_SMOOTHING * state.step_weight + (1 - STEP_SMOOTHING)
         return state._replace(step=step, step_weight=weight, peak_step=max(state.peak_step, step))
 
     @abstractmethod
@@ -173,16 +178,6 @@ def peak_of(now: float, peak: float, decay: float) -> float:
     would be at the peak rate, so that a spike of the gradients does not last.
     """
     return min(max(peak, now), _MAX_STEP_SPIKE * now / decay if decay else math.inf)
-
-
-def link_level(reading: Reading, link: Link, parts: int) -> float:
-    """Return the highest level that the link allows; it is at least one part."""
-    if not reading.exchange_bytes:
-        return math.inf
-    if awaited := math.floor(link.awaited_bytes / reading.exchange_bytes):
-        return 1.0 + awaited
-    share = (link.hidden_bytes - reading.spare_bytes) / reading.exchange_bytes
-    return min(1.0, max(1 / parts, share))
 
 
 def _check_smallest_part(max_bytes: int, reading: Reading, parts: int) -> None:

@@ -23,7 +23,7 @@ class Reading(NamedTuple):
         exchange_bytes: What a worker sends in an exchange of the whole model.
         spare_bytes: By how much a part can exceed its share of those.
         normalizes: Whether the optimizer is adaptive, as Adam is.
-        is_gossip: Whether they average over a graph.
+        is_gossip: Whether the workers average over a graph.
         updates: The sketches of their last updates; no row for a worker without one.
         link: The times of the round before; None unless a real link is being timed.
     """
@@ -38,7 +38,6 @@ class Reading(NamedTuple):
     exchange_bytes: float
     spare_bytes: float
     normalizes: bool
-    workers: int
     is_gossip: bool
     updates: Matrix
     link: LinkSample | None = None

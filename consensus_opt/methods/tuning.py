@@ -18,7 +18,7 @@ BLOCKING_TARGET = 1.5
 TARGET_DECAY = 0.5
 """Tuned: after its peak, the target falls with this power of the effective step length."""
 STEP_SMOOTHING = 0.95
-"""Set: the measurements of the mean's motion are moving averages over about 20 updates."""
+"""Set: the measurements of the workers' motion are moving averages over about 20 updates."""
 ADAM_PERSISTENCE = 0.9
 """Set: the cosine of successive updates that pure noise has under a momentum of 0.9."""
 

@@ -210,7 +210,6 @@ def read(agreed: Agreement, method: Method, phase: int) -> Measured:
         exchange_bytes=messages * blocks * block_bytes,
         spare_bytes=messages * (float(first.group.sum()) / n) * block_bytes,
         normalizes=bool(2 * first.normalizes.sum() > first.normalizes.size),
-        workers=n,
         is_gossip=mixing is not None,
         updates=by_shard[has_update].sum(1),
         link=agreed.link,

@@ -24,7 +24,7 @@ def reading(distance: float, link: LinkSample | None = None) -> Reading:
     """Both workers take the same step of length 1, so the default target is near 1."""
     return Reading(
         *(distance, distance, 1.0, distance, 100.0, 1e-6, 8 * WHOLE, WHOLE, 0.0),
-        *(True, 2, False, np.ones((2, 1)), link),
+        *(True, False, np.ones((2, 1)), link),
     )
 
 
