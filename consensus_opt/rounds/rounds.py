@@ -95,8 +95,7 @@ class Rounds(Keeper):
         self.workers.check(Call.STEP)
         self.begin_call()
         self.monitor.log.note_gradients(self.context.engine.parameters)
-        if not self._has_stepped:
-            self._first_step()
+        self._start_once()
         for extension in self._extensions:
             extension.before_step(self.context, self.state, step)
         if self._flight is None and self.state.launched is not None:
@@ -117,11 +116,7 @@ class Rounds(Keeper):
                 self.assign(loss=loss)  # the next round starts before another loss is reported
         for extension in self._extensions:
             extension.before_update(self.context, self.state, step)
-        if self._hides_next_update:
-            self._hides_next_update = False
-        elif method.measures_updates and self.context.has_rounds:
-            meter = self.context.participants(self.state.moved).meter
-            self._before_update = None if meter is None else (meter, meter.sample())
+        self._sample_before_update()
 
     def _is_flight_due(self) -> bool:
         """Tell whether this step has to wait for the round in flight, or for its check."""
@@ -139,23 +134,7 @@ class Rounds(Keeper):
         context = self.context
         for extension in self._extensions:
             self.assign(**extension.after_update(context, self.state, step) or {})
-        self.monitor.after_update(context, self.state)
-        if not step.has_gradients:
-            self.monitor.sketch_gradients(context, self.route)
-        if (sketch := context.diagnostics.gradient_sketch.take()) is not None:
-            unsent = self.state.sketch
-            self.assign(sketch=sketch if unsent is None else sketch + unsent.to(sketch))
-        if self._needs_gradient_norm:
-            self._measure_gradients()
-        if self._before_update is not None:
-            meter, sample = self._before_update
-            self._before_update = None
-            now = context.participants(self.state.moved).meter  # after ``p.data = ...`` a new one
-            meter = now if now is not None and now.runs == meter.runs else meter
-            update = meter.update_since(sample, is_awaited(context, self.state))
-            if context.method.round_trip > 1 and self.state.update is not None:
-                update = update + self.state.update.to(update)  # control sees them as one step
-            self.assign(update=update)
+        self._measure_after_update(step)
         self._mark_moved()
         if not context.method.mix_first:
             self._count_step()
@@ -188,8 +167,10 @@ class Rounds(Keeper):
         if due:
             self._run(self.state.clock, context.method.delay > 0 and context.join is None)
 
-    def _first_step(self) -> None:
-        """Copy the initial parameters only now: the script may load weights before this step."""
+    def _start_once(self) -> None:
+        """Copy the initial parameters in the first step: the script may load weights until then."""
+        if self._has_stepped:
+            return
         context = self.context
         method = context.method
         method.control.validate(context.total_steps)
@@ -206,6 +187,36 @@ class Rounds(Keeper):
             context.latest_mean.of(method, x)
             for name in method.keeps:
                 self.state.buffers.get(name, x)
+
+    # ------------------------------------------------------------------ what a step measures
+
+    def _sample_before_update(self) -> None:
+        if self._hides_next_update:
+            self._hides_next_update = False
+        elif self.context.method.measures_updates and self.context.has_rounds:
+            meter = self.context.participants(self.state.moved).meter
+            self._before_update = None if meter is None else (meter, meter.sample())
+
+    def _measure_after_update(self, step: Step) -> None:
+        """Add what the next header says of this step's gradients and update to the state."""
+        context = self.context
+        self.monitor.after_update(context, self.state)
+        if not step.has_gradients:
+            self.monitor.sketch_gradients(context, self.route)
+        if (sketch := context.diagnostics.gradient_sketch.take()) is not None:
+            unsent = self.state.sketch
+            self.assign(sketch=sketch if unsent is None else sketch + unsent.to(sketch))
+        if self._needs_gradient_norm:
+            self._measure_gradients()
+        if self._before_update is not None:
+            meter, sample = self._before_update
+            self._before_update = None
+            now = context.participants(self.state.moved).meter  # after ``p.data = ...`` a new one
+            meter = now if now is not None and now.runs == meter.runs else meter
+            update = meter.update_since(sample, is_awaited(context, self.state))
+            if context.method.round_trip > 1 and self.state.update is not None:
+                update = update + self.state.update.to(update)  # control sees them as one step
+            self.assign(update=update)
 
     def _measure_gradients(self) -> None:
         if (squared := statistics.gradients_of_step(self.context)) is not None:
@@ -332,8 +343,7 @@ class Rounds(Keeper):
     @without_autocast()
     def finish_round(self) -> None:
         if self._flight is None and self.state.launched is not None:
-            if not self._has_stepped:
-                self._first_step()
+            self._start_once()
             self._relaunch(self.state.launched)
         self._find_writes()
         self.apply_flight()
@@ -372,8 +382,7 @@ class Rounds(Keeper):
     def answer(self) -> Call:
         """In ``join()``, shadow the other ranks' next handshake and round; return their call."""
         self.begin_call()
-        if not self._has_stepped:
-            self._first_step()
+        self._start_once()
         context = self.context
         is_early = (context.method.overlap and not context.join) or is_awaited(context, self.state)
         with self.writing():
