@@ -69,7 +69,7 @@ def test_adding_the_prefix_converts_and_leaves_no_files(folder: Path, quantized:
     for name in "plain 1", "plain 2", "plain 3", "plain local", "Trainer quantized":
         assert "number of shards changes from 2 to 1" in quantized[name]
     assert "converted" not in quantized["plain 0"] + quantized["quantized 2"]
-    assert not list(folder.rglob("*universal*"))
+    assert not list(folder.rglob("*conversion*"))
 
 
 def test_identical_workers_store_their_files_once(folder: Path, quantized: Lines) -> None:

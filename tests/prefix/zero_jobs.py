@@ -42,6 +42,7 @@ SETUPS = {
     "3": Setup(3),
     "lr=1e+0 (SGD)": Setup(2, MOMENTUM),
     "stateless": Setup(3, torch.optim.SGD, is_bf16=True),
+    "amsgrad": Setup(2, partial(torch.optim.Adam, amsgrad=True)),
     "local": Setup(2, is_node_local=True),
 }
 
@@ -179,8 +180,6 @@ def with_trainer(job: str, resume: str | None, steps: int) -> None:
 def plain() -> None:
     for name, setup in SETUPS.items():
         save(train(make(setup), 5), place("plain", name))
-    amsgrad = Setup(2, partial(torch.optim.Adam, amsgrad=True))
-    train(make(amsgrad), 1).save_checkpoint(FOLDER / "amsgrad")
     with_trainer("plain", None, 2)
 
 
@@ -194,9 +193,9 @@ def quantized() -> None:
         assert are_identical(engine)
 
     case("failures", RANK)
-    engine = make(SETUPS["2"])
-    with pytest.raises(RuntimeError, match=r"max_exp_avg_sq.*--replica-size 2"):
-        engine.load_checkpoint(FOLDER / "amsgrad")
+    engine = make(Setup(2, lambda groups, lr: torch.optim.AdamW(groups[::-1], lr)))
+    with pytest.raises(RuntimeError, match=r"3\.weight in parameter group 0.*--replica-size 2"):
+        engine.load_checkpoint(place("plain", "2"))
     if RANK == 0:
         lost = shutil.ignore_patterns("zero_pp_rank_1*")
         shutil.copytree(place("plain", "2"), FOLDER / "incomplete", ignore=lost)

@@ -10,7 +10,7 @@ from torch import Tensor
 from consensus_opt.compression.parameters.matrices import Matrix, mark_matrices, sides_of
 
 
-class _Piece(NamedTuple):
+class Piece(NamedTuple):
     """The values of a flattened weight that this rank holds, and their start in a flat master."""
 
     weight: Any
@@ -22,7 +22,13 @@ class _Piece(NamedTuple):
         return slice(self.start, self.start + len(self.held))
 
 
-def _at_stage_3(zero: Any) -> Iterator[tuple[Tensor, list[_Piece]]]:
+def masters_of(engine: Any) -> Iterator[tuple[Tensor, list[Piece]]]:
+    """Yield each flat master of this rank, with the pieces of weights that it holds."""
+    find = _at_stage_3 if engine.zero_optimization_stage() == 3 else _below_stage_3
+    return find(engine.optimizer)
+
+
+def _at_stage_3(zero: Any) -> Iterator[tuple[Tensor, list[Piece]]]:
     """Each weight is padded and cut into equal pieces, which follow each other in a master."""
     rank = zero.dp_process_group.rank()
     for weights, master in zip(zero.fp16_groups, zero.fp32_partitioned_groups_flat, strict=True):
@@ -30,12 +36,12 @@ def _at_stage_3(zero: Any) -> Iterator[tuple[Tensor, list[_Piece]]]:
         for weight in weights:
             size = weight.partition_numel()
             held = range(rank * size, min(weight.ds_numel, (rank + 1) * size))
-            pieces.append(_Piece(weight, held, start))
+            pieces.append(Piece(weight, held, start))
             start += size
         yield master, pieces
 
 
-def _below_stage_3(zero: Any) -> Iterator[tuple[Tensor, list[_Piece]]]:
+def _below_stage_3(zero: Any) -> Iterator[tuple[Tensor, list[Piece]]]:
     """A master is a slice of all weights of its group; without ZeRO there are no such groups."""
     groups: Any = getattr(zero, "bit16_groups", None) or getattr(zero, "bf16_groups", ())
     for weights, group in zip(groups, zero.param_groups, strict=False):
@@ -43,11 +49,11 @@ def _below_stage_3(zero: Any) -> Iterator[tuple[Tensor, list[_Piece]]]:
         yield from ((master, pieces) for master in group["params"])
 
 
-def _fragment(weight: Any) -> _Piece:
+def _fragment(weight: Any) -> Piece:
     mapping = weight._hp_mapping
     first = int(mapping.lp_fragment_address.start)
     held = range(first, first + int(mapping.lp_fragment_address.numel))
-    return _Piece(weight, held, int(mapping.hp_fragment_address.start))
+    return Piece(weight, held, int(mapping.hp_fragment_address.start))
 
 
 def with_masters(weights: Sequence[Tensor], masters: Sequence[Tensor]) -> dict[Tensor, Tensor]:
@@ -71,12 +77,11 @@ def clear_padding(engine: Any) -> None:
 
 def mark_masters(engine: Any) -> None:
     """Tell low-rank messages which whole rows of each weight a flat master holds."""
-    find = _at_stage_3 if engine.zero_optimization_stage() == 3 else _below_stage_3
-    for master, pieces in find(engine.optimizer):
+    for master, pieces in masters_of(engine):
         mark_matrices(master, _whole_rows(pieces))
 
 
-def _whole_rows(pieces: list[_Piece]) -> Iterator[Matrix]:
+def _whole_rows(pieces: list[Piece]) -> Iterator[Matrix]:
     for weight, held, start in (each for each in pieces if each.held):
         _, width = sides_of(getattr(weight, "ds_shape", weight.shape))
         rows = range(math.ceil(held.start / width), held.stop // width)
@@ -91,17 +96,13 @@ def stored_values(engine: Any) -> dict[Tensor, list[Tensor]]:
     because ZeRO never clears it.
     """
     zero = engine.optimizer
-    stage = engine.zero_optimization_stage()
     found: dict[Tensor, list[Tensor]] = {}
-    if stage == 3:
-        for master, pieces in _at_stage_3(zero):
+    if stage := engine.zero_optimization_stage():
+        for master, pieces in masters_of(engine):
             for each in pieces:
-                shard = each.weight.ds_tensor.detach()[: len(each.held)]
-                found[each.weight] = [shard, master.detach()[each.in_master]]
-    elif stage:
-        for weight in (each for group in zero.bit16_groups for each in group):
-            mapping = getattr(weight, "_hp_mapping", None)
-            found[weight] = [weight] if mapping is None else [weight, mapping.hp_fragment]
+                weight = each.weight
+                own = weight.ds_tensor.detach()[: len(each.held)] if stage == 3 else weight
+                found[weight] = [own, master.detach()[each.in_master]]
     else:
         for number, weights in enumerate(getattr(zero, "fp16_groups", ())):
             pairs = with_masters(weights, zero.param_groups[number]["params"])

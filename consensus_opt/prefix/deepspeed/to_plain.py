@@ -1,9 +1,8 @@
 """``consensus-opt run --to-plain``: rewrites the checkpoint that a job loads for plain DeepSpeed.
 
-Only an engine can write ZeRO's shards. So the script creates a plain engine, which loads the
-checkpoint through a universal one and saves it again. The new files replace the old ones only if
-they hold the same values. The job ends before its first update, by which time all of its engines
-have loaded.
+Only an engine can write ZeRO's shards. So the script creates a plain engine, which converts the
+checkpoint and saves it again. The new files replace the old ones only if they hold the same values.
+The job ends before its first update, by which time all of its engines have loaded.
 """
 
 import inspect
@@ -21,9 +20,8 @@ from consensus_opt.checkpoint import copies
 from consensus_opt.checkpoint.folders import saving
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.integrations.deepspeed import start
-from consensus_opt.integrations.deepspeed.checkpoints import checksums, layout, saves, universal
+from consensus_opt.integrations.deepspeed.checkpoints import checksums, conversion, layout, saves
 from consensus_opt.integrations.deepspeed.checkpoints.failures import ALL_RANKS, writing
-from consensus_opt.integrations.deepspeed.library import all_gather
 from consensus_opt.optimizer import KEY
 from consensus_opt.prefix.notices import say_on_rank_0
 
@@ -76,11 +74,11 @@ class _Rewriter:
         tag = layout.latest(root) if tag is None else tag
         if tag is not None and engine.use_node_local_storage():
             saves.compare_disks(root, str(tag))
-        saved = universal.find_other_sharding(engine, root, tag, options)
+        saved = conversion.find_other_sharding(engine, root, tag, options)
         if saved is None:
             path, client_state = plain_load(*args, **kwargs)
         else:
-            loaded = universal.load(engine, plain_load, saved, options)
+            loaded = conversion.load(engine, plain_load, saved, options)
             _rewrite(engine, (root / str(tag)).resolve(), saved, loaded)
             path, client_state, _ = loaded
         self._has_loaded |= path is not None
@@ -94,19 +92,17 @@ class _Rewriter:
         sys.exit(0)
 
 
-def _rewrite(engine: Any, folder: Path, saved: universal.Saved, loaded: universal.Loaded) -> None:
+def _rewrite(engine: Any, folder: Path, saved: conversion.Saved, loaded: conversion.Loaded) -> None:
     """Save the engine in place of the checkpoint that it has loaded, and keep that; collective."""
     original = folder.with_name(f".{folder.name}.original")
     with saving(folder, layout.SAVED, ALL_RANKS) as save:
         draft = save.target
-        with universal.refusing(saved):
+        with conversion.refusing(saved):
             _save(engine, draft, saved, loaded.client_state)
-        with universal.refusing(saved):
-            own = _read_back(draft)
-        with universal.refusing(saved):
-            of_ranks = all_gather(own, checksums.Entry, checksums.Checksum)
-            checksums.compare(loaded.contents, checksums.joined(of_ranks))
-        with universal.refusing(saved):
+        written = conversion.contents_of(draft, dist.get_world_size(), saved)
+        with conversion.refusing(saved):
+            checksums.compare(loaded.contents, written)
+        with conversion.refusing(saved):
             if save.leads_disk:
                 shutil.rmtree(original, ignore_errors=True)
                 copies.make_private_folder(original, like=folder)
@@ -117,7 +113,7 @@ def _rewrite(engine: Any, folder: Path, saved: universal.Saved, loaded: universa
     )
 
 
-def _save(engine: Any, draft: Path, saved: universal.Saved, loaded: dict[str, Any]) -> None:
+def _save(engine: Any, draft: Path, saved: conversion.Saved, loaded: dict[str, Any]) -> None:
     frozen = {name for name, each in engine.module.named_parameters() if not each.requires_grad}
     with writing(engine, draft):
         engine.save_checkpoint(
@@ -129,15 +125,3 @@ def _save(engine: Any, draft: Path, saved: universal.Saved, loaded: dict[str, An
         )
         if engine.checkpoint_engine.is_decoupled():
             engine._commit_decoupled_checkpoint()
-
-
-def _read_back(draft: Path) -> checksums.Contents:
-    """Return the contents of the files that this rank has written."""
-    rank = dist.get_rank()
-    (shard,) = draft.glob(f"*zero_pp_rank_{rank}_mp_rank_00_optim_states.pt")
-    sharded_model = draft / f"zero_pp_rank_{rank}_mp_rank_00_model_states.pt"
-    has_own_model = sharded_model.exists()
-    model = saves.read_lazily(sharded_model) if has_own_model else saves.first_model([draft])
-    zero = saves.read_lazily(shard)["optimizer_state_dict"]
-    contents = checksums.of_optimizer(zero, model["param_shapes"], rank, model["dp_world_size"])
-    return contents | (checksums.of_model(model, rank) if has_own_model or rank == 0 else {})

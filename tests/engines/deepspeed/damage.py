@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from consensus_opt.integrations.deepspeed import consensus_of, initialize, mean_state_dict
-from consensus_opt.integrations.deepspeed.checkpoints import conversion
+from consensus_opt.integrations.deepspeed.checkpoints import new_shards
 from consensus_opt.prefix.deepspeed import to_plain as deepspeed_to_plain
 from tests.engines.deepspeed.rank import config, loss_of, make, rank, train, weights
 from tests.engines.deepspeed.scripts import flat
@@ -121,13 +121,14 @@ def refused_conversions(folder: Path) -> None:
 
     place = folder / "faults"
     alike(engine_of(2, PAIRS), range(2)).save_checkpoint(place)
-    convert, save = conversion.convert, deepspeed_to_plain._save
+    own_shard, save = new_shards.own_shard, deepspeed_to_plain._save
 
-    def swapping_two_values(source: Path, target: Path, mean: Any) -> None:
-        convert(source, target, mean)
-        saved = torch.load(file := target / "zero/2.bias/exp_avg.pt", weights_only=False)
-        saved["param"][:2] = saved["param"][:2].flip(0)
-        torch.save(saved, file)
+    def swapping_two_values(*given: Any) -> Any:
+        shard = own_shard(*given)
+        if rank() == 0:
+            moment = shard["base_optimizer_state"]["state"][0]["exp_avg"]
+            moment[:2] = moment[:2].flip(0)
+        return shard
 
     def changing_a_buffer(engine: Any, *more: Any) -> None:
         engine.module.table += 1
@@ -138,8 +139,8 @@ def refused_conversions(folder: Path) -> None:
             save(*given)
 
     rewrite = partial(to_plain, place, 2)
-    with patch.object(conversion, "convert", swapping_two_values):
-        refused(place, rewrite, r"differ from it in 'exp_avg' of 2\.bias\)")
+    with patch.object(new_shards, "own_shard", swapping_two_values):
+        refused(place, rewrite, r"differ from it in 'exp_avg' of 0\.weight\)")
     with patch.object(deepspeed_to_plain, "_save", changing_a_buffer):
         refused(place, rewrite, "differ from it in the values of table")
     with patch.object(deepspeed_to_plain, "_save", on_a_full_disk):

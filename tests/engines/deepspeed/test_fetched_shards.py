@@ -19,16 +19,16 @@ def fetch(rank: int, folder: Path) -> list[str]:
     """Each rank has one shard on its own disk; that of rank 1 holds a foreign object."""
     from deepspeed.runtime.fp16.loss_scaler import DynamicLossScaler
 
-    from consensus_opt.integrations.deepspeed.checkpoints import universal
+    from consensus_opt.integrations.deepspeed.checkpoints import conversion
 
     disk, target = folder / f"disk {rank}", folder / f"fetched {rank}"
     for each in disk, target:
         each.mkdir()
     held = Touches(folder / "touched") if rank else DynamicLossScaler(2**16, 1000, 1, 2, False)
     torch.save({"loss_scaler": held, "masters": torch.randn(999)}, disk / name_of(rank))
-    universal._CHUNK_BYTES = 1000
+    conversion._CHUNK_BYTES = 1000
     errors: list[Exception] = []
-    universal._collect(universal.Saved([disk], 2, frozenset()), target, errors)
+    conversion._collect(conversion.Saved([disk], 2, frozenset()), target, errors)
     return [str(error) for error in errors]
 
 

@@ -21,10 +21,10 @@ from consensus_opt.checkpoint.files import read, replacing
 from consensus_opt.checkpoint.folders import Save, saving
 from consensus_opt.checkpoint.marks import marked
 from consensus_opt.integrations.deepspeed.checkpoints import (
+    conversion,
     identical_files,
     layout,
     saves,
-    universal,
 )
 from consensus_opt.integrations.deepspeed.checkpoints.failures import (
     ALL_RANKS,
@@ -137,7 +137,9 @@ class _Checkpoints:
         shards, after a conversion. A worker whose files are of another save loads worker 0.
         """
         self._consensus.mean_model.check_absent("engine.load_checkpoint()")
-        loaded = self._load_worker(self._worker, load_dir, tag, *args, **kwargs)
+        given = inspect.signature(self._load).bind(load_dir, tag, *args, **kwargs).arguments
+        del given["load_dir"], given["tag"]
+        loaded = self._load_worker(self._worker, load_dir, tag, given)
         if self._consensus.is_apart and any(all_gather(self._engine.skipped_steps)):
             warn(
                 "the saved workers have skipped steps, each with its own loss scale and schedule, "
@@ -145,25 +147,21 @@ class _Checkpoints:
                 + advice(_FOR_THE_MEAN),
                 stacklevel=2,
             )
-            return self._load_worker(0, load_dir, tag, *args, **kwargs)
+            return self._load_worker(0, load_dir, tag, given)
         return loaded
 
-    def _load_worker(
-        self, worker: int, load_dir: str | Path, tag: Any, *args: Any, **kwargs: Any
-    ) -> Any:
-        given = inspect.signature(self._load).bind(load_dir, tag, *args, **kwargs).arguments
-        del given["load_dir"], given["tag"]
+    def _load_worker(self, worker: int, load_dir: str | Path, tag: Any, given: Any) -> Any:
         root = Path(load_dir)
         tag = self._latest(worker, root) if tag is None else tag
         if tag is not None and self._engine.use_node_local_storage():
             saves.compare_disks(root, str(tag))
-        to_convert = universal.find_other_sharding(self._engine, root, tag, given)
+        to_convert = conversion.find_other_sharding(self._engine, root, tag, given)
         files = None
         if to_convert is None:
             files = self._files_of(worker, root, tag, given)
-            path, client_state = self._load_files(files, load_dir, tag, *args, **kwargs)
+            path, client_state = self._load_files(files, load_dir, tag, given)
         else:
-            path, client_state, _ = universal.load(self._engine, self._load, to_convert, given)
+            path, client_state, _ = conversion.load(self._engine, self._load, to_convert, given)
         if path is None:
             return path, client_state
         embedded = client_state.pop(KEY, None)
@@ -186,7 +184,7 @@ class _Checkpoints:
         return path, client_state
 
     def _load_files(
-        self, files: WorkerFiles | None, load_dir: str | Path, tag: Any, *args: Any, **kwargs: Any
+        self, files: WorkerFiles | None, load_dir: str | Path, tag: Any, given: Any
     ) -> Any:
         from deepspeed.runtime import engine as module
 
@@ -200,7 +198,7 @@ class _Checkpoints:
             export = getattr(module, "get_fp32_state_dict_from_zero_checkpoint", None)
             of_tag = export and functools.partial(export, tag=tag)
             with patched(module, get_fp32_state_dict_from_zero_checkpoint=of_tag):
-                path, client_state = self._load(str(load_dir), tag, *args, **kwargs)
+                path, client_state = self._load(str(load_dir), tag, **given)
             return os.readlink(path) if path and plain != folder else path, client_state
 
     def _latest(self, worker: int, root: Path) -> str | None:
@@ -222,7 +220,7 @@ class _Checkpoints:
         if tag is None or engine.load_universal_checkpoint():
             return None
         folders = layout.worker_folders(root, str(tag))
-        loads_optimizer = universal.loads_optimizer(options)
+        loads_optimizer = conversion.loads_optimizer(options)
         reads_shards = loads_optimizer or engine.zero_optimization_stage() == 3
         # Otherwise a single rank may load. The ranks see the same files then, and agree anyway.
         is_collective = engine.use_node_local_storage() or (

@@ -5,14 +5,14 @@ to hold a whole parameter for that, or to see another node's disk.
 """
 
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from consensus_opt.integrations.deepspeed.checkpoints import shards
+from consensus_opt.integrations.deepspeed.checkpoints import saves, shards
 
-MASTERS = "the master weights"
 _CHUNK = 2**22
 _MODULUS = 2**64
 
@@ -56,24 +56,32 @@ def checksum(tensor: Tensor) -> Checksum:
     return result
 
 
+def of_files(folder: Path, rank: int) -> Contents:
+    """Return the contents of the files that a rank has saved."""
+    sharded_model = folder / f"zero_pp_rank_{rank}_mp_rank_00_model_states.pt"
+    has_own_model = sharded_model.exists()
+    model = saves.read_lazily(sharded_model) if has_own_model else saves.first_model([folder])
+    zero = saves.read_shard(folder, rank)
+    contents = of_optimizer(zero, model["param_shapes"], rank, model["dp_world_size"])
+    return contents | (_of_model(model, rank) if has_own_model or rank == 0 else {})
+
+
 def of_optimizer(
     zero: dict[str, Any], shapes: list[dict[str, Any]], rank: int, ranks: int
 ) -> Contents:
     """Return the contents of the state dict of ZeRO's optimizer on one rank."""
     found: Contents = {}
-    for each in shards.slices(zero, shapes, rank, ranks):
-        tensors = {MASTERS: each.masters} | {repr(key): v for key, v in each.moments.items()}
-        scalars = shards.described(each.scalars)
-        for name, part in each.parts.items():
-            found |= {Entry(key, name): checksum(value[part]) for key, value in tensors.items()}
-            found |= {Entry(repr(key), name): text for key, text in scalars.items()}
+    for name, masters, moments, scalars in shards.parts(zero, shapes, rank, ranks):
+        found[Entry("the master weights", name)] = checksum(masters)
+        found |= {Entry(repr(key), name): checksum(value) for key, value in moments.items()}
+        found |= {Entry(repr(key), name): text for key, text in shards.described(scalars).items()}
     for number, group in enumerate(shards.base_optimizer(zero)["param_groups"]):
         settings = shards.described(group).items()
         found |= {Entry(repr(key), f"parameter group {number}"): text for key, text in settings}
     return found
 
 
-def of_model(model: dict[str, Any], rank: int) -> Contents:
+def _of_model(model: dict[str, Any], rank: int) -> Contents:
     """Return the counters, buffers and frozen weights in a rank's model file."""
     frozen = model.get("frozen_param_shapes") or {}
     tied = model.get("shared_params") or {}

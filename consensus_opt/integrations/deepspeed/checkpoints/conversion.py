@@ -1,180 +1,274 @@
-"""Converts a ZeRO checkpoint with DeepSpeed's ``ds_to_universal``, in one process.
+"""Loads a ZeRO checkpoint that is sharded over another number of ranks than the engine.
 
-That tool knows only the trained weights and the two moments of Adam. Other optimizers' tensors pass
-through it under the names of these moments, and a further file holds what it would lose, and the
-checksums with which the result is compared.
+One rank for each disk collects links to all saved shards in a temporary folder, and fetches those
+that are on other nodes' disks. Each rank cuts its new shard out of them. The new shards are then
+compared with the saved files, which are only read.
+
+Workers that differ continue from their mean weights, with worker 0's optimizer state and buffers.
+On node-local disks they continue from worker 0.
 """
 
-import io
+import os
 import shutil
-import sys
-from collections.abc import Callable
-from contextlib import redirect_stderr, redirect_stdout
+import tempfile
+from collections import ChainMap
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from inspect import getmembers, isclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
+import torch.distributed as dist
 
-from consensus_opt.integrations.deepspeed.checkpoints import checksums, shards
-from consensus_opt.integrations.deepspeed.checkpoints.saves import read_lazily, shard_of
-from consensus_opt.patching import patched
+from consensus_opt.advice import advice
+from consensus_opt.checkpoint import drafts
+from consensus_opt.checkpoint.files import allowing_numpy, stand_in
+from consensus_opt.checkpoint.marks import new_mark
+from consensus_opt.errors import PeerError
+from consensus_opt.integrations.deepspeed.checkpoints import (
+    checksums,
+    layout,
+    new_shards,
+    saves,
+    shards,
+)
+from consensus_opt.integrations.deepspeed.checkpoints.failures import (
+    ALL_RANKS,
+    deferring,
+    on_all_ranks,
+)
+from consensus_opt.integrations.deepspeed.checkpoints.saves import MODEL_FILES, OPTIMIZER_FILES
+from consensus_opt.integrations.deepspeed.library import all_gather, device_of_messages
+from consensus_opt.rounds.monitoring.run_log import LOG
+from consensus_opt.transports import plain_values
 
-MODEL_FILES = "*mp_rank_00_model_states.pt"
-OPTIMIZER_FILES = "*zero_pp_rank_*_optim_states.pt"
-_MOMENTS = ("exp_avg", "exp_avg_sq")
-_SUPPLEMENT = "supplement.pt"
+_CHUNK_BYTES = 2**26
 
 
-class State(NamedTuple):
-    """The optimizer's state of a parameter.
+class Saved(NamedTuple):
+    """A ZeRO checkpoint.
 
     Attributes:
-        moments: For each of its tensors, the name in the universal checkpoint.
-        scalars: The rest, such as its step.
+        folders: The folder of each worker.
+        shards: The number of ranks over which a worker was sharded.
+        names: The keys of the model's state dict.
     """
 
-    moments: dict[str, str]
-    scalars: dict[str, Any]
+    folders: list[Path]
+    shards: int
+    names: frozenset[str]
 
 
-class Supplement(NamedTuple):
-    """What an engine needs beside the universal checkpoint.
+class Loaded(NamedTuple):
+    """What ``load_checkpoint`` returns, and the checksums of what the saved files hold."""
 
-    Attributes:
-        states: The optimizer's state of each parameter.
-        groups: The settings of each parameter group.
-        frozen: The whole frozen weights, if stage 3 has saved them in shards.
-        of_optimizer: What the saved optimizer files hold.
-        of_model: What the saved model files hold.
-    """
-
-    states: dict[str, State]
-    groups: list[dict[str, Any]]
-    frozen: dict[str, Tensor]
-    of_optimizer: checksums.Contents
-    of_model: checksums.Contents
+    path: str
+    client_state: dict[str, Any]
+    contents: checksums.Contents
 
 
-def read_supplement(folder: Path) -> Supplement:
-    """Return the supplement of a checkpoint that :func:`convert` has written."""
-    return Supplement(*read_lazily(folder / _SUPPLEMENT))
+def loads_optimizer(options: dict[str, Any]) -> bool:
+    """Return whether ``load_checkpoint(**options)`` loads the optimizer's state."""
+    return not options.get("load_module_only") and bool(options.get("load_optimizer_states", True))
 
 
-def convert(source: Path, target: Path, weights: Callable[[], dict[str, Tensor]] | None) -> None:
-    """Write a universal checkpoint, with the master weights that ``weights`` returns, if given.
-
-    ``source`` holds links to the saved files, and is changed.
-    """
-    from deepspeed.checkpoint import ds_to_universal
-
-    model = read_lazily(min(source.glob(MODEL_FILES)))
-    line = ["ds_to_universal", f"--input_folder={source}", f"--output_folder={target}"]
-    line += ["--num_extract_workers=1", "--num_merge_workers=1", "--inject_missing_state"]
-    with patched(sys, argv=line), redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
-        supplement = _supplement(source, model)
-        for file in list(source.glob(OPTIMIZER_FILES)):
-            _adapt(file, model)
-        ds_to_universal.main(ds_to_universal.parse_arguments())
-    if _is_stage_3(source):
-        _trim_padding(target, model)
-    if weights is not None:
-        mean = weights()
-        trained = {name: mean[name] for name in supplement.states}
-        supplement.of_optimizer.update(_replace_weights(target, trained))
-    torch.save(tuple(supplement), target / _SUPPLEMENT)
+def find_other_sharding(engine: Any, root: Path, tag: Any, options: dict[str, Any]) -> Saved | None:
+    """Return the checkpoint if it has to be converted for ``load_checkpoint(**options)``."""
+    if tag is None or not engine.zero_optimization() or engine.load_universal_checkpoint():
+        return None
+    if not loads_optimizer(options):
+        return None
+    folders = layout.worker_folders(root, str(tag))
+    model = saves.first_model(folders)
+    if not model.get("param_shapes") or model["dp_world_size"] == engine.seq_dp_world_size:
+        return None
+    first = min(all_gather(next(m for m, each in enumerate(folders) if saves.model_file(each))))
+    if first > 0:
+        folders = [stand_in(folders[0], [folders[first]], 0)]
+    return Saved(folders, model["dp_world_size"], frozenset(model["module"]))
 
 
-def _replace_weights(folder: Path, weights: dict[str, Tensor]) -> checksums.Contents:
-    """Put other master weights into a universal checkpoint, and return their checksums."""
-    found: checksums.Contents = {}
-    for name, weight in weights.items():
-        file = folder / "zero" / name / "fp32.pt"
-        saved = torch.load(file, weights_only=False)
-        master = saved["param"] if isinstance(saved, dict) else saved
-        master.detach().copy_(weight.reshape(master.shape))
-        torch.save(saved, file)
-        found[checksums.Entry(checksums.MASTERS, name)] = checksums.checksum(master)
-    return found
-
-
-def _is_stage_3(source: Path) -> bool:
-    return any(source.glob("zero_pp_rank_*_model_states.pt"))
-
-
-def _supplement(source: Path, model: dict[str, Any]) -> Supplement:
-    """Read all saved files; raise ``ValueError`` if they hold state that cannot be converted."""
-    states: dict[str, State] = {}
-    contents = []
-    for file in sorted(source.glob(OPTIMIZER_FILES), key=shard_of):
-        zero = read_lazily(file)["optimizer_state_dict"]
-        place = model["param_shapes"], shard_of(file), model["dp_world_size"]
-        for each in shards.slices(zero, *place):
-            states |= dict.fromkeys(each.parts, State(_universal_names(each), each.scalars))
-        contents.append(checksums.of_optimizer(zero, *place))
-    models = sorted(source.glob(MODEL_FILES), key=shard_of)
-    return Supplement(
-        states=states,
-        groups=shards.base_optimizer(zero)["param_groups"],
-        frozen=_frozen_weights(source, model) if _is_stage_3(source) else {},
-        of_optimizer=checksums.joined(contents),
-        of_model=checksums.joined(checksums.of_model(read_lazily(m), shard_of(m)) for m in models),
+def load(
+    engine: Any, plain_load: Callable[..., Any], saved: Saved, options: dict[str, Any]
+) -> Loaded:
+    """Convert and load a checkpoint; collective."""
+    _log(
+        f"{saved.folders[0]} is converted, because ZeRO's number of shards changes from "
+        f"{saved.shards} to {engine.seq_dp_world_size}."
     )
+    with refusing(saved):
+        if engine.has_moe_layers:
+            raise ValueError("a conversion does not know the experts of MoE layers")
+    with ExitStack() as stack:
+        folder = _collected(saved, stack)
+        contents = contents_of(folder, saved.shards, saved)
+        with refusing(saved):
+            shard = new_shards.own_shard(engine, folder)
+        path, client_state = new_shards.load(engine, plain_load, folder, shard, options)
+        with refusing(saved):
+            new_shards.compare(engine, contents)
+    return Loaded(str(saved.folders[0] / Path(path).name), client_state, contents)
 
 
-def _universal_names(part: shards.Slice) -> dict[str, str]:
-    if len(part.moments) > len(_MOMENTS):
-        raise ValueError(
-            f"the optimizer's state has the tensors {sorted(part.moments)}, and a universal "
-            "checkpoint holds at most two"
-        )
-    return dict(zip(sorted(part.moments), _MOMENTS, strict=False))
+def contents_of(folder: Path, count: int, saved: Saved) -> checksums.Contents:
+    """Return what a folder of so many shards holds, which the ranks read in turn; collective."""
+    with refusing(saved):
+        turns = range(dist.get_rank(), count, dist.get_world_size())
+        own = {shard: checksums.of_files(folder, shard) for shard in turns}
+    with refusing(saved):
+        found = ChainMap(*all_gather(own, checksums.Entry, checksums.Checksum))
+        return checksums.joined(found[shard] for shard in range(count))
 
 
-def _is_usual(part: shards.Slice) -> bool:
-    """Return whether a slice has the state of Adam, and more than padding."""
-    return {*part.moments} == {*_MOMENTS} and {*part.scalars} == {"step"} and bool(part.parts)
+def _collected(saved: Saved, stack: ExitStack) -> Path:
+    """Return a folder with all shards, which exists until the stack is closed; collective."""
+    mark = ALL_RANKS.largest(new_mark())
+    with refusing(saved):
+        home = _writable_folder(saved.folders[0].resolve().parent)
+        draft = drafts.Draft(home, f"conversion-{mark:x}", mark)
+        lock = stack.enter_context(draft.locked())
+    with refusing(saved):
+        collects = draft.locks()[0] == lock
+        if collects:
+            draft.path.mkdir(mode=0o700)
+            stack.callback(draft.remove)
+            drafts.clear_killed_saves(draft)
+    with refusing(saved) as errors:
+        _collect(saved, draft.path if collects else None, errors)
+    with refusing(saved):
+        workers = _differing_workers(saved) if collects else []
+        if collects:
+            _check_collected(saved, draft.path)
+    takes_mean = all(all_gather(not collects or len(workers) > 1))
+    if takes_mean:
+        with refusing(saved):
+            for files in zip(*workers, strict=True):
+                _write_mean(files, draft.path / files[0].name)
+        _log("Training continues from the mean of the saved workers, with worker 0's optimizer.")
+    elif len(saved.folders) > 1:
+        _log("Training continues from the saved worker 0.")
+    return draft.path
 
 
-def _adapt(link: Path, model: dict[str, Any]) -> None:
-    """Replace the link to an optimizer's shard by a file that ``ds_to_universal`` reads rightly."""
+def _check_collected(saved: Saved, folder: Path) -> None:
+    """Keep only the links to the files of the latest save; raise unless they are all there."""
+    for file in saves.of_all_workers([folder])[0].unused:
+        file.unlink()
+    found = len(list(folder.glob(OPTIMIZER_FILES)))
+    if found != saved.shards:
+        raise FileNotFoundError(f"the nodes have {found} of its {saved.shards} optimizer files")
+
+
+def _differing_workers(saved: Saved) -> list[list[Path]]:
+    """Return each worker's shards, if they are all on this disk and not just links to worker 0."""
+    if len(saved.folders) == 1 or not all(map(saves.model_file, saved.folders)):
+        return []
+    workers = [
+        sorted(set(each.folder.glob(OPTIMIZER_FILES)) - each.unused, key=saves.shard_of)
+        for each in saves.of_all_workers(saved.folders)
+    ]
+    distinct = {file.stat().st_ino for files in workers for file in files}
+    are_whole = all(len(files) == saved.shards for files in workers)
+    return workers if are_whole and len(distinct) > saved.shards else []
+
+
+@torch.no_grad()
+def _write_mean(files: Sequence[Path], link: Path) -> None:
+    """Replace the link to worker 0's shard by a file with the mean of the workers' masters."""
+    first = saves.read_lazily(files[0])
+    means = shards.masters(first["optimizer_state_dict"])
+    for count, file in enumerate(files[1:], 2):
+        for i, own in enumerate(shards.masters(saves.read_lazily(file)["optimizer_state_dict"])):
+            means[i] = own.where(own == means[i], means[i].lerp(own, 1 / count))  # masks hold inf
+    link.unlink()
+    torch.save(first, link)
+
+
+def _writable_folder(preferred: Path) -> Path:
+    """Prefer the checkpoint's disk, which is large and often shared, to the temporary folder."""
+    with suppress(OSError), tempfile.TemporaryDirectory(prefix=".", dir=preferred) as trial:
+        os.chmod(trial, 0o700)  # a bucket refuses this, and would need copies in place of links
+        return preferred
+    return Path(tempfile.gettempdir())
+
+
+def _collect(saved: Saved, target: Path | None, errors: list[Exception]) -> None:
+    """Link worker 0's files into ``target``, and fetch those on other nodes' disks; collective."""
+    folder = saved.folders[0].resolve()
+    files = [*folder.glob(MODEL_FILES), *folder.glob(OPTIMIZER_FILES)]
+    # A job with more ranks may have left further shards under this tag.
+    files = [file for file in files if saves.shard_of(file) < saved.shards]
+    own = {}
+    with deferring(errors):
+        own = {file.name: file.stat().st_size for file in files}
+    listings = all_gather(own)
+    for name in sorted(set().union(*listings)):
+        holders = [rank for rank, listing in enumerate(listings) if name in listing]
+        plain_name = Path(name).name.removeprefix(layout.PREFIX)
+        if target is not None and name in own:
+            with deferring(errors):
+                _link(folder / name, target / plain_name)
+        if len(holders) < len(listings):
+            copy_to = None if target is None or name in own else target / plain_name
+            _broadcast_file(folder / name, listings[holders[0]][name], holders[0], copy_to, errors)
+            if copy_to is not None and not errors:
+                with deferring(errors):
+                    _check_fetched(copy_to)
+
+
+def _link(file: Path, link: Path) -> None:
+    try:
+        link.symlink_to(os.path.relpath(file, link.parent.resolve()))  # mount points may differ
+    except OSError:  # the file system has no symbolic links
+        shutil.copy2(file, link)
+
+
+def _broadcast_file(
+    file: Path, size: int, sender: int, copy_to: Path | None, errors: list[Exception]
+) -> None:
+    for start in range(0, size, _CHUNK_BYTES):
+        chunk = torch.zeros(min(_CHUNK_BYTES, size - start), dtype=torch.uint8, device="cpu")
+        if dist.get_rank() == sender:
+            with deferring(errors), file.open("rb") as source:
+                source.seek(start)
+                source.readinto(chunk.numpy().data)
+        chunk = chunk.to(device_of_messages())
+        dist.broadcast(chunk, sender)
+        if copy_to is not None and not errors:
+            with deferring(errors), copy_to.open("ab") as target:
+                target.write(chunk.cpu().numpy().data)
+
+
+def _check_fetched(file: Path) -> None:
+    """Raise if another node's file holds more than plain types and DeepSpeed's own classes."""
+    from deepspeed.runtime.fp16 import loss_scaler
+    from deepspeed.runtime.zero.config import ZeroStageEnum
     from deepspeed.utils.tensor_fragment import fragment_address
 
-    saved = read_lazily(link)
-    zero = saved["optimizer_state_dict"]
-    parts = shards.slices(zero, model["param_shapes"], shard_of(link), model["dp_world_size"])
-    places = [
-        {name: fragment_address(at.stop - at.start, at.start) for name, at in part.parts.items()}
-        for part in parts
-    ]
-    if all(map(_is_usual, parts)) and zero.get("param_slice_mappings", places) == places:
-        return
-    zero.update(param_slice_mappings=places, group_paddings=[0] * len(parts))
-    states = shards.base_optimizer(zero)["state"]
-    for number, part in enumerate(parts):
-        unused = torch.zeros(1, device="cpu").expand(part.size)
-        renamed = {name: part.moments[key] for key, name in _universal_names(part).items()}
-        step = part.scalars.get("step", 0)
-        states[number] = {"step": step, **dict.fromkeys(_MOMENTS, unused), **renamed}
-    draft = link.with_name("draft")
-    torch.save(saved, draft)
-    link.unlink()
-    shutil.move(draft, link, shutil.copyfile)  # the mount may rename nothing
+    scalers = [kind for name, kind in getmembers(loss_scaler, isclass) if "LossScale" in name]
+    with file.open("rb") as fetched, allowing_numpy():
+        plain_values.read(fetched, ZeroStageEnum, fragment_address, *scalers, device="meta")
 
 
-def _frozen_weights(folder: Path, model: dict[str, Any]) -> dict[str, Tensor]:
-    from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint
+@contextmanager
+def refusing(saved: Saved) -> Iterator[list[Exception]]:
+    """Wait for all ranks after the block, and refuse the conversion on all if it failed on one."""
+    try:
+        with on_all_ranks("convert the checkpoint") as errors:
+            yield errors
+    except PeerError:
+        raise
+    except Exception as error:
+        reason = error if isinstance(error, RuntimeError | ValueError) else repr(error)
+        size = advice(f'"replica_size": {saved.shards}', f"--replica-size {saved.shards}")
+        raise RuntimeError(
+            f"{saved.folders[0]} is sharded otherwise than this job, and could not be converted "
+            f"({reason}); its files are unchanged, so resume with {size}, "
+            "which needs no conversion" + advice(", or pass load_optimizer_states=False")
+        ) from error
 
-    if not model.get("frozen_param_shapes"):
-        return {}
-    weights = get_fp32_state_dict_from_zero_checkpoint(str(folder), tag="", lazy_mode=True)
-    return {name: weights[name] for name in model["frozen_param_shapes"]}
 
-
-def _trim_padding(folder: Path, model: dict[str, Any]) -> None:
-    """DeepSpeed 0.19.0 appends padding to a weight that is too small to reach the last rank."""
-    sizes = {name: each.numel() for group in model["param_shapes"] for name, each in group.items()}
-    for name, size in sizes.items():
-        if size < model["dp_world_size"] ** 2:
-            for file in (folder / "zero" / name).glob("*.pt"):
-                torch.save(torch.load(file)[:size], file)
+def _log(text: str) -> None:
+    if dist.get_rank() == 0:
+        LOG.info("consensus_opt: %s", text)

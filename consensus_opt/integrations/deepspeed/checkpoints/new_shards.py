@@ -1,8 +1,12 @@
-"""Loads a universal checkpoint into an engine, and adds what DeepSpeed's own load leaves out."""
+"""Cuts the saved shards of ZeRO's optimizer anew, and loads this rank's into an engine.
+
+A rank reads the saved files one after the other, and copies only the values that it will hold.
+DeepSpeed then loads the result as it loads a shard that this rank has saved.
+"""
 
 import copy
-from collections.abc import Callable
-from functools import partial
+from collections import Counter
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -10,34 +14,117 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from consensus_opt.integrations.deepspeed.checkpoints import checksums, saves
-from consensus_opt.integrations.deepspeed.checkpoints.conversion import MODEL_FILES, Supplement
+from consensus_opt.integrations.deepspeed.checkpoints import checksums, saves, shards
 from consensus_opt.integrations.deepspeed.checkpoints.failures import on_all_ranks
 from consensus_opt.integrations.deepspeed.library import all_gather
+from consensus_opt.integrations.deepspeed.partitions import Piece, masters_of
 from consensus_opt.patching import patched
 
-_LOAD_SLICES = "load_hp_checkpoint_state_from_checkpoint_dir"
-"""The method by which ZeRO loads a universal checkpoint at stages 1 and 2."""
+_OF_ALL_SHARDS = "loss_scaler", "dynamic_loss_scale", "overflow", "clip_grad"
+
+
+def own_shard(engine: Any, folder: Path) -> dict[str, Any]:
+    """Return the state dict of ZeRO's optimizer for this rank, from a folder with all shards."""
+    own = engine.optimizer.state_dict()
+    saved = saves.read_shard(folder, 0)
+    saved_shapes = saves.first_model([folder])["param_shapes"]
+    in_saved_groups = shards.group_numbers(saved, saved_shapes)
+    for name, group in shards.group_numbers(own, engine._get_zero_param_shapes()).items():
+        if in_saved_groups.get(name) != group:
+            raise ValueError(f"the saved optimizer does not have {name} in parameter group {group}")
+    masters, states = _gathered_slices(engine, folder)
+    old, new = (shards.base_optimizer(each)["param_groups"] for each in (saved, own))
+    groups = [copy.deepcopy(a) | {"params": b["params"]} for a, b in zip(old, new, strict=True)]
+    own |= {key: saved[key] for key in _OF_ALL_SHARDS if key in saved}
+    return shards.replaced(own, masters, {"state": states, "param_groups": groups})
+
+
+def _gathered_slices(engine: Any, folder: Path) -> tuple[list[Tensor], dict[int, dict[str, Any]]]:
+    """Return this rank's slice of each flattened group, and the optimizer's state of each."""
+    zero = engine.optimizer
+    if hasattr(zero, "round_robin_bit16_groups"):
+        # With "round_robin_gradients", DeepSpeed has mapped the weights in the wrong order.
+        with patched(zero, bit16_groups=zero.round_robin_bit16_groups):
+            zero._link_all_hp_params()
+    held = list(masters_of(engine))
+    pieces = {engine.param_names[each.weight]: each for _, pieces in held for each in pieces}
+    numbers = {name: i for i, group in enumerate(engine._get_zero_param_shapes()) for name in group}
+    masters = [torch.zeros_like(master, device="cpu") for master, _ in held]
+    states: dict[int, dict[str, Any]] = {}
+    for part, first in _saved_parts(folder):
+        number = numbers.get(part.name)  # the job may train fewer weights than it has saved
+        if number is not None and number not in states:  # a slice of padding needs a state too
+            moments = {key: torch.zeros_like(masters[number]) for key in part.moments}
+            states[number] = copy.deepcopy(part.scalars) | moments
+        if number is not None and part.name in pieces:
+            _copy_overlap(part.masters, first, pieces[part.name], masters[number])
+            for key, values in part.moments.items():
+                _copy_overlap(values, first, pieces[part.name], states[number][key])
+    return masters, states
+
+
+def _saved_parts(folder: Path) -> Iterator[tuple[shards.Part, int]]:
+    """Yield the parts in all saved shards, each with its start in its flattened weight."""
+    model = saves.first_model([folder])
+    count = model["dp_world_size"]
+    done = Counter[str]()
+    for rank in range(count):
+        zero = saves.read_shard(folder, rank)
+        for part in shards.parts(zero, model["param_shapes"], rank, count):
+            yield part, done[part.name]
+            done[part.name] += len(part.masters)
+
+
+def _copy_overlap(values: Tensor, first: int, piece: Piece, target: Tensor) -> None:
+    """Copy those values of a weight, from number ``first`` on, that the piece holds."""
+    start = max(first, piece.held.start)
+    length = min(first + len(values), piece.held.stop) - start
+    if length > 0:
+        own = target[piece.in_master].narrow(0, start - piece.held.start, length)
+        own.copy_(values.detach().narrow(0, start - first, length))
 
 
 def load(
     engine: Any,
     plain_load: Callable[..., Any],
     folder: Path,
-    supplement: Supplement,
+    shard: dict[str, Any],
     options: dict[str, Any],
 ) -> Any:
-    """Load a converted checkpoint, and return what ``load_checkpoint`` does; collective."""
-    _load_module(engine, folder, supplement, options)
-    zero = engine.optimizer
-    load_slices = partial(_load_slices, zero, getattr(zero, _LOAD_SLICES, None))
-    with (
-        patched(engine, load_universal_checkpoint=lambda: True),
-        patched(zero, **{_LOAD_SLICES: load_slices}),
-    ):
-        result = plain_load(str(folder.parent), folder.name, **options)
-    _restore_optimizer(engine, supplement)
-    return result
+    """Load a folder with this shard, and return what ``load_checkpoint`` does; collective.
+
+    DeepSpeed takes it for a universal checkpoint, of which all ranks read the first model file.
+    """
+
+    def load_shard(*_: Any, **__: Any) -> bool:
+        by_rank = [shard] * engine.seq_dp_world_size  # ZeRO reads only its own
+        engine.optimizer.load_state_dict(by_rank, load_from_fp32_weights=True)
+        return True
+
+    _load_module(engine, folder, options)
+    with patched(engine, load_universal_checkpoint=lambda: True, _load_zero_checkpoint=load_shard):
+        return plain_load(str(folder.parent), folder.name, **options)
+
+
+def _load_module(engine: Any, folder: Path, options: dict[str, Any]) -> None:
+    """Load the buffers and frozen weights, which DeepSpeed skips in a universal checkpoint."""
+    is_stage_3 = engine.zero_optimization_stage() == 3
+    if is_stage_3:
+        engine.optimizer.checkpoint_event_prologue()  # releases gathered parameters
+    files = sorted(folder.glob(saves.MODEL_FILES), key=saves.shard_of)
+    models = list(map(saves.read_lazily, files))
+    strict = options.get("load_module_strict", True)
+    engine.load_module_state_dict(
+        {"module": models[0]["module"]}, strict, options.get("custom_load_fn")
+    )
+    fragments = [each.get("frozen_param_fragments") or {} for each in models]
+    for name, parameter in engine.module.named_parameters():
+        if is_stage_3 and name in fragments[0]:
+            padded = torch.cat([each[name].flatten() for each in fragments])
+            shape = models[0]["frozen_param_shapes"][name]
+            parameter.all_gather()
+            parameter.data.copy_(padded[: shape.numel()].view(shape))
+            parameter.partition(has_been_updated=True)
 
 
 def compare(engine: Any, saved: checksums.Contents) -> None:
@@ -52,83 +139,3 @@ def compare(engine: Any, saved: checksums.Contents) -> None:
     loaded = checksums.joined(of_job[each] for each in of_worker)
     owners = {entry.owner for entry in loaded}  # the job may train fewer weights than it has saved
     checksums.compare({entry: saved[entry] for entry in saved if entry.owner in owners}, loaded)
-
-
-def _load_slices(zero: Any, plain_load: Any, groups_name: str, folder: str, **options: Any) -> None:
-    """Load this rank's slices, although some of them may be empty.
-
-    DeepSpeed 0.19 fails at an empty slice, and then gets only the other groups. Later releases need
-    all groups, because they make a collective call for each. With ``"round_robin_gradients"``,
-    DeepSpeed would also look for the weights in the wrong order.
-    """
-    groups = getattr(zero, "round_robin_bit16_groups", getattr(zero, groups_name))
-    with patched(zero, **{groups_name: groups}):
-        zero._link_all_hp_params()
-
-    def load_groups(chosen: list[tuple[Tensor, list[Any]]]) -> None:
-        with (
-            patched(zero, **{groups_name: [group for _, group in chosen]}),
-            patched(zero.optimizer, param_groups=[{"params": [master]} for master, _ in chosen]),
-        ):
-            plain_load(groups_name, folder, **options)
-
-    slices = list(zip(_masters(zero), groups, strict=True))
-    held = [each for each in slices if any(weight._hp_mapping is not None for weight in each[1])]
-    try:
-        load_groups(slices)
-    except IndexError:
-        if len(held) == len(slices):
-            raise
-        load_groups(held)
-
-
-def _masters(zero: Any) -> list[Tensor]:
-    """Return this rank's slice of each flattened group."""
-    held = [master for group in zero.optimizer.param_groups for master in group["params"]]
-    return list(getattr(zero, "fp32_partitioned_groups_flat", held))  # stage 3 empties the groups
-
-
-def _load_module(
-    engine: Any, folder: Path, supplement: Supplement, options: dict[str, Any]
-) -> None:
-    """Load the buffers and frozen weights, which DeepSpeed skips in a universal checkpoint."""
-    if engine.zero_optimization_stage() == 3:
-        engine.optimizer.checkpoint_event_prologue()  # releases gathered parameters
-    model = saves.read_lazily(min(folder.glob(MODEL_FILES)))
-    strict = options.get("load_module_strict", True)
-    engine.load_module_state_dict(
-        {"module": model["module"]}, strict, options.get("custom_load_fn")
-    )
-    for name, parameter in engine.module.named_parameters():
-        if name in supplement.frozen:
-            parameter.all_gather()
-            parameter.data.copy_(supplement.frozen[name])
-            parameter.partition(has_been_updated=True)
-
-
-def _restore_optimizer(engine: Any, supplement: Supplement) -> None:
-    """Give the state its own keys again, and each parameter group its own settings and step.
-
-    At stage 3 DeepSpeed has given all groups the first one's settings, and one shared tensor for
-    the step, which torch's optimizers would advance once for each group.
-    """
-    zero = engine.optimizer
-    optimizer = zero.optimizer
-    for group, settings in zip(optimizer.param_groups, supplement.groups, strict=True):
-        group.update(copy.deepcopy(settings), params=group["params"])
-    on_device = any(each.get("fused") or each.get("capturable") for each in supplement.groups)
-    for master, names in zip(_masters(zero), engine._get_zero_param_shapes(), strict=True):
-        saved = next((supplement.states[name] for name in names if name in supplement.states), None)
-        loaded = optimizer.state.pop(master, {})
-        if saved is None:  # the group has no weights
-            continue
-        state = copy.deepcopy(saved.scalars)
-        if on_device and torch.is_tensor(state.get("step")):
-            state["step"] = state["step"].to(master.device)
-        for key, name in saved.moments.items():  # a slice of padding alone has loaded nothing
-            state[key] = loaded[name] if name in loaded else torch.zeros_like(master)
-        optimizer.state[master] = state
-    if hasattr(zero, "_link_all_hp_params"):
-        # DeepSpeed 0.19.0 has pointed each parameter's view of its master weights at a moment.
-        zero._link_all_hp_params()
-        zero._hp_optimizer_states_linked = False

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.integrations.deepspeed.checkpoints import layout
-from consensus_opt.integrations.deepspeed.checkpoints.saves import WorkerFiles
+from consensus_opt.integrations.deepspeed.checkpoints.saves import OPTIMIZER_FILES, WorkerFiles
 
 
 @torch.no_grad()
@@ -48,6 +48,6 @@ def _consolidated(folder: Path) -> Any:
     unsharded = folder / "mp_rank_00_model_states.pt"
     if unsharded.is_file():  # below stage 3; at stage 1 frozen weights are nowhere else
         weights = torch.load(unsharded, map_location="cpu", weights_only=False)["module"]
-    if any(folder.glob("*zero_pp_rank_*_optim_states.pt")):
+    if any(folder.glob(OPTIMIZER_FILES)):
         weights |= get_fp32_state_dict_from_zero_checkpoint(str(folder), tag="")
     return weights

@@ -21,6 +21,8 @@ from consensus_opt.integrations.deepspeed.library import all_gather
 from consensus_opt.log import warn
 from consensus_opt.migrations import deepspeed_folders
 
+MODEL_FILES = "*mp_rank_00_model_states.pt"
+OPTIMIZER_FILES = "*zero_pp_rank_*_optim_states.pt"
 _SHARD = re.compile(r"(?:zero_pp|consensus)_rank_(\d+)")
 _MODEL = re.compile(r"(replica\.)?(zero_pp_rank_\d+_)?mp_rank_\d+_model_states\.pt")
 
@@ -48,6 +50,12 @@ def read_lazily(file: Path) -> Any:
         return torch.load(file, map_location="cpu", weights_only=False, mmap=is_zipfile(file))
     except RuntimeError:  # some network file systems cannot map files
         return torch.load(file, map_location="cpu", weights_only=False)
+
+
+def read_shard(folder: Path, rank: int) -> Any:
+    """Return the state dict of ZeRO's optimizer that a rank has saved."""
+    (file,) = folder.glob(f"*zero_pp_rank_{rank}_mp_rank_00_optim_states.pt")
+    return read_lazily(file)["optimizer_state_dict"]
 
 
 def shard_of(file: Path) -> int:

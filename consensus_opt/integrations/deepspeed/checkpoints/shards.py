@@ -17,49 +17,71 @@ _RECOMPUTED = frozenset({"RMS", "weight_norm", "adam_norm", "trust_ratio"})
 """Norms of a shard that Adafactor and LAMB compute anew in each step, before they use them."""
 
 
-class Slice(NamedTuple):
-    """One rank's slice of a flattened group of parameters.
+class Part(NamedTuple):
+    """The values of one flattened parameter that lie in a rank's slice.
 
     Attributes:
-        masters: Its master weights.
-        size: Their number with the padding, which some stages do not save.
-        parts: Where each parameter lies in it.
+        name: The name of the parameter.
+        masters: Their master weights.
         moments: The optimizer's tensors that have a value for each weight.
         scalars: The rest of the optimizer's state, such as its step.
     """
 
+    name: str
     masters: Tensor
-    size: int
-    parts: dict[str, slice]
     moments: dict[str, Tensor]
     scalars: dict[str, Any]
 
 
+def _keys(zero: dict[str, Any]) -> tuple[str, str]:
+    """Return where a state dict of ZeRO has its master weights, and the optimizer's state dict."""
+    if zero.get("zero_stage") == 3:
+        return "fp32_flat_groups", "optimizer_state_dict"
+    return "single_partition_of_fp32_groups", "base_optimizer_state"
+
+
+def masters(zero: dict[str, Any]) -> Any:
+    """Return the list of a rank's slices of the master weights."""
+    of_masters, _ = _keys(zero)
+    return zero[of_masters]
+
+
 def base_optimizer(zero: dict[str, Any]) -> Any:
     """Return the state dict of the optimizer inside that of ZeRO."""
-    return zero["optimizer_state_dict" if zero.get("zero_stage") == 3 else "base_optimizer_state"]
+    _, of_optimizer = _keys(zero)
+    return zero[of_optimizer]
 
 
-def slices(
+def replaced(zero: dict[str, Any], slices: list[Tensor], entries: dict[str, Any]) -> dict[str, Any]:
+    """Return a state dict with other master weights, and with other entries for the optimizer."""
+    of_masters, of_optimizer = _keys(zero)
+    return zero | {of_masters: slices, of_optimizer: zero[of_optimizer] | entries}
+
+
+def group_numbers(zero: dict[str, Any], shapes: list[dict[str, Any]]) -> dict[str, int]:
+    """Return the parameter group of each weight; stage 3 may cut a group into several slices."""
+    groups = enumerate(base_optimizer(zero)["param_groups"])
+    return {name: number for number, each in groups for i in each["params"] for name in shapes[i]}
+
+
+def parts(
     zero: dict[str, Any], shapes: list[dict[str, Any]], rank: int, ranks: int
-) -> list[Slice]:
-    """Return the slices in a rank's state dict; raise ``ValueError`` if it holds anything else."""
-    is_stage_3 = zero.get("zero_stage") == 3
-    groups = zero["fp32_flat_groups" if is_stage_3 else "single_partition_of_fp32_groups"]
+) -> Iterator[Part]:
+    """Yield the parts in a rank's state dict; raise ``ValueError`` if it holds anything else."""
+    slices = masters(zero)
     # The optimizer for bf16 has no stage, and saves its master weights with their padding.
-    paddings = zero["group_paddings"] if zero.get("zero_stage") in (1, 2) else [0] * len(groups)
+    paddings = zero["group_paddings"] if zero.get("zero_stage") in (1, 2) else [0] * len(slices)
     gaps = zero.get("param_alignment_paddings") or [[0] * len(group) for group in shapes]
-    states = _checked_states(base_optimizer(zero), len(groups))
-    found = []
-    for number, masters in enumerate(groups):
-        size = masters.numel() + paddings[number]
-        if is_stage_3:
-            parts = dict(_parts_at_stage_3(shapes[number], rank, ranks))
+    states = _checked_states(base_optimizer(zero), len(slices))
+    for number, own in enumerate(slices):
+        size = own.numel() + paddings[number]
+        if zero.get("zero_stage") == 3:
+            places = _parts_at_stage_3(shapes[number], rank, ranks)
         else:
-            parts = dict(_parts_below_stage_3(shapes[number], gaps[number], rank, size))
-        moments, scalars = _split(states.get(number, {}), {masters.numel(), size})
-        found.append(Slice(masters, size, parts, moments, scalars))
-    return found
+            places = _parts_below_stage_3(shapes[number], gaps[number], rank, size)
+        moments, scalars = _split(states.get(number, {}), {own.numel(), size})
+        for name, at in places:
+            yield Part(name, own[at], {key: each[at] for key, each in moments.items()}, scalars)
 
 
 def part_size(shape: Any, rank: int, ranks: int) -> int:
