@@ -35,7 +35,7 @@ device decodes bitwise identical values, with or without fused multiply-adds.
 from collections.abc import Sequence
 from functools import cached_property
 from itertools import chain
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -92,6 +92,12 @@ def mean_factors(count: int) -> MeanFactors:
     return MeanFactors(1 / power, power / count)
 
 
+def kernel_arguments(received: Tensor) -> dict[str, Any]:
+    """Describe stacked messages to a kernel, by the names of Triton's and in the order of C's."""
+    layout = {"received": received, "senders": len(received), "stride": received.stride(0)}
+    return layout | mean_factors(len(received))._asdict()
+
+
 class Codec:
     """Encodes and decodes some runs of a flat tensor; the host never waits for a GPU.
 
@@ -128,6 +134,14 @@ class Codec:
         self._device = device
 
     @cached_property
+    def _extent(self) -> range:
+        """The range from the smallest to the largest offset or size in any run."""
+        edges = [0]
+        for run in self.runs:
+            edges += [*run, run.stop, run.origin + run.size]
+        return range(min(edges), max(edges))
+
+    @cached_property
     def _chunks(self) -> list[Chunk]:
         most = _CPU_ROWS if self._device.type == "cpu" else _GPU_ROWS
         return list(chunks_of(self.runs, most, self._device))
@@ -146,7 +160,7 @@ class Codec:
     ) -> None:
         """Write the runs of ``flat`` to ``message``, and update the residual.
 
-        The two values of ``sums`` grow by the squared norms of the rounding error and of the
+        The two fp64 values of ``sums`` grow by the squared norms of the rounding error and of the
         gradient, over the finite blocks. Both are taken after the shifts, whether those are used or
         not, so that all columns count alike. A value's error counts at most as much as the value.
         """

@@ -3,26 +3,15 @@
 from functools import cached_property
 from itertools import chain
 from pathlib import Path
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from consensus_opt.compression.cpu import call, is_array
-from consensus_opt.compression.gradients.codec import BLOCK, Codec, mean_factors, row_bytes
+from consensus_opt.compression.gradients.codec import BLOCK, Codec, kernel_arguments, row_bytes
 from consensus_opt.compression.parameters.blocks import ADDRESSABLE
 
 SOURCE = Path(__file__).with_suffix(".c")
-
-
-class _Received(NamedTuple):
-    """The arguments that describe stacked messages to a kernel."""
-
-    messages: Tensor
-    senders: int
-    stride: int
-    before: float
-    after: float
 
 
 class CpuCodec(Codec):
@@ -43,14 +32,15 @@ class CpuCodec(Codec):
 
     def average(self, received: Tensor, residual: Tensor, message: Tensor) -> None:
         if self._is_message(received[0]) and self._are_outputs(residual, message):
-            self._call("average", len(received), *_senders(received), residual, message)
+            senders = kernel_arguments(received).values()
+            self._call("average", len(received), *senders, residual, message)
         else:
             super().average(received, residual, message)
 
     def decode(self, received: Tensor, flat: Tensor) -> None:
         if self._is_message(received[0]) and self._holds_runs(flat):
-            kind = ADDRESSABLE.index(flat.dtype)
-            self._call("decode", len(received), *_senders(received), flat, kind)
+            senders = kernel_arguments(received).values()
+            self._call("decode", len(received), *senders, flat, ADDRESSABLE.index(flat.dtype))
             torch.autograd.graph.increment_version(flat)  # as an operation in place does
         else:
             super().decode(received, flat)
@@ -70,14 +60,6 @@ class CpuCodec(Codec):
         """Run a kernel. Its scratch space has ``tables`` rows for column factors, and two more."""
         scratch = self._layout.new_empty(tables + 2, self._pitch, dtype=torch.float32)
         call(SOURCE, kernel, self._layout, scratch, *arguments)
-
-    @cached_property
-    def _extent(self) -> range:
-        """The range from the smallest to the largest offset or size in any run."""
-        edges = [0]
-        for run in self.runs:
-            edges += [*run, run.stop, run.origin + run.size]
-        return range(min(edges), max(edges))
 
     @cached_property
     def _pitch(self) -> int:
@@ -101,8 +83,3 @@ class CpuCodec(Codec):
             residual_row += run.blocks
         numbers = [self.bits, self.column_scales, self.kept_levels, self._pitch, len(entries)]
         return torch.tensor([*chain(numbers, *sorted(entries))], dtype=torch.int64, device="cpu")
-
-
-def _senders(received: Tensor) -> _Received:
-    factors = mean_factors(len(received))
-    return _Received(received, len(received), received.stride(0), factors.before, factors.after)

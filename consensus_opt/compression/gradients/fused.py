@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from consensus_opt.compression.gradients.codec import BLOCK, Codec, mean_factors
+from consensus_opt.compression.gradients.codec import BLOCK, Codec, kernel_arguments
 from consensus_opt.compression.gradients.columns import ceil_div
 from consensus_opt.compression.gradients.tables import Table
 from consensus_opt.compression.parameters.blocks import ADDRESSABLE
@@ -47,8 +47,7 @@ class FusedCodec(Codec):
     """Launches ``kernels.py``; other dtypes and layouts fall back to the plain operations.
 
     The results are bitwise identical to those of the plain operations. The exceptions are the
-    payload of a decoded NaN, and ``sums``, which are added in no fixed order. Unless ``sums`` are
-    in fp64, they take two more launches.
+    payload of a decoded NaN, and ``sums``, which are added in no fixed order.
     """
 
     def __init__(
@@ -62,8 +61,6 @@ class FusedCodec(Codec):
         self._runs = _TileTable(device)
         self._gradients = _TileTable(device)
         self._exponents = 0  # the number of tops and columns in all gradients
-        ends = (max(run.stop, run.origin + run.size) for run in self.runs)
-        self._stop = max(ends, default=0)
         self._fill_tables()
         self._no_sums = torch.empty(0, dtype=torch.float64, device=device)
 
@@ -98,33 +95,30 @@ class FusedCodec(Codec):
     ) -> None:
         if not self._can_address(flat):
             super().encode(flat, residual, message, sums)
-        elif sums is None or (sums.dtype == torch.float64 and sums.is_contiguous()):
-            count = self._exponents if self.column_scales or sums is not None else 0
-            inputs = _gradients(flat) | {"exponents": flat.new_zeros(count, dtype=torch.int32)}
-            if count:
-                self._gradients.launch("find_exponents", inputs)
-            else:
-                self._gradients.on_device()  # a CUDA graph will need it, and cannot make it
-            sums = self._no_sums if sums is None else sums
-            outputs = {"residual": residual, "message": message, "sums": sums}
-            self._launch("encode", **inputs, **outputs, count=len(sums))
-        else:  # in fp32, the share of one tile would be lost in a large sum
-            in_fp64 = sums.new_zeros(2, dtype=torch.float64)
-            self.encode(flat, residual, message, in_fp64)
-            sums.add_(in_fp64)
+            return
+        count = self._exponents if self.column_scales or sums is not None else 0
+        inputs = _gradients(flat) | {"exponents": flat.new_zeros(count, dtype=torch.int32)}
+        if count:
+            self._gradients.launch("find_exponents", inputs)
+        else:
+            self._gradients.on_device()  # a CUDA graph will need it, and cannot make it
+        sums = self._no_sums if sums is None else sums
+        outputs = {"residual": residual, "message": message, "sums": sums}
+        self._launch("encode", **inputs, **outputs, count=len(sums))
 
     def average(self, received: Tensor, residual: Tensor, message: Tensor) -> None:
-        self._launch("average", **_messages(received), residual=residual, message=message)
+        self._launch("average", **kernel_arguments(received), residual=residual, message=message)
 
     def decode(self, received: Tensor, flat: Tensor) -> None:
         if self._can_address(flat):
-            self._launch("decode", **_messages(received), **_gradients(flat))
+            self._launch("decode", **kernel_arguments(received), **_gradients(flat))
             torch.autograd.graph.increment_version(flat)  # as an operation in place does
         else:
             super().decode(received, flat)
 
     def _can_address(self, flat: Tensor) -> bool:
-        return flat.dtype in ADDRESSABLE and flat.stride() == (1,) and len(flat) >= self._stop
+        holds_runs = flat.stride() == (1,) and len(flat) >= self._extent.stop
+        return holds_runs and flat.dtype in ADDRESSABLE
 
     def _launch(self, name: str, **arguments: Any) -> None:
         self._runs.launch(name, arguments | {"shifted": int(self.column_scales), "BITS": self.bits})
@@ -160,9 +154,3 @@ def launch(name: str, programs: int, arguments: dict[str, Any]) -> None:
 
 def _gradients(flat: Tensor) -> dict[str, Any]:
     return {"flat": flat.view(torch.int16), "kind": ADDRESSABLE.index(flat.dtype)}
-
-
-def _messages(received: Tensor) -> dict[str, Any]:
-    before, after = mean_factors(len(received))
-    layout = {"received": received, "senders": len(received), "stride": received.stride(0)}
-    return layout | {"before": before, "after": after}

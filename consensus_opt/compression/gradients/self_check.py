@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from functools import cache
 from itertools import product
-from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -16,14 +15,6 @@ from consensus_opt.compression.gradients.cpu_codec import SOURCE, CpuCodec
 from consensus_opt.compression.gradients.fused import FusedCodec
 from consensus_opt.compression.parameters.blocks import ADDRESSABLE
 from consensus_opt.compression.parameters.self_check import DEVICE_TYPE, check_kernels, noise
-
-
-class _Results(NamedTuple):
-    """What a codec has computed in the self-check."""
-
-    exact: dict[str, Tensor]  # these have to be bitwise identical
-    sums: Tensor  # these depend on the order of the additions
-
 
 _RUNS = (
     Run(19 * BLOCK + 3, 7),
@@ -63,15 +54,15 @@ def _difference(device: torch.device) -> str:
         shifted = has_column_scales(bits)
         fused = _results(kind(bits, _RUNS, device, shifted), dtype, device)
         plain = _results(Codec(bits, _RUNS, device, shifted), dtype, device)
-        for name, expected in plain.exact.items():
-            if not torch.equal(fused.exact[name].view(torch.uint8), expected.view(torch.uint8)):
+        for name in "message", "residual", "gradient":
+            if not torch.equal(fused[name].view(torch.uint8), plain[name].view(torch.uint8)):
                 return name
-        if not torch.allclose(fused.sums, plain.sums, rtol=1e-4):
+        if not torch.allclose(fused["sums"], plain["sums"], rtol=1e-4):  # their order differs
             return "quantization error"
     return ""
 
 
-def _results(codec: Codec, dtype: torch.dtype, device: torch.device) -> _Results:
+def _results(codec: Codec, dtype: torch.dtype, device: torch.device) -> dict[str, Tensor]:
     """Encode three gradients, average them, and decode their mean."""
     random = np.random.RandomState(0)  # NumPy never changes this stream, and it is ours alone
     residual = noise(random, device, codec.blocks, BLOCK).mul_(0.1)
@@ -86,8 +77,8 @@ def _results(codec: Codec, dtype: torch.dtype, device: torch.device) -> _Results
     codec.average(received, of_mean, mean)
     codec.decode(received, flat)
     flat.nan_to_num_(0.5, torch.inf, -torch.inf)  # the payload of a NaN is not defined
-    exact = {"message": messages, "residual": torch.cat([residual, of_mean]), "gradient": flat}
-    return _Results(exact, sums)
+    residuals = torch.cat([residual, of_mean])
+    return {"message": messages, "residual": residuals, "gradient": flat, "sums": sums}
 
 
 def _gradient(random: np.random.RandomState, dtype: torch.dtype, device: torch.device) -> Tensor:

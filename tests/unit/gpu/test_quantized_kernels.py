@@ -86,12 +86,11 @@ def compare(bits: int, runs: Any, *arguments: Any, shifted: bool = False) -> Non
 def compare_sums() -> None:
     flat = torch.randn(640, generator=torch.Generator().manual_seed(0))
     flat[0] = torch.inf
-    for dtype in torch.float32, torch.float64:
-        sums = torch.ones(2, 2, dtype=dtype)
-        for kind, own in zip((FusedCodec, Codec), sums, strict=True):
-            message = torch.empty(10, row_bytes(4), dtype=torch.uint8)
-            kind(4, [(0, 640)], CPU).encode(flat, torch.zeros(10, BLOCK), message, own)
-        torch.testing.assert_close(*sums, rtol=1e-5, atol=0)
+    sums = torch.ones(2, 2, dtype=torch.float64)
+    for kind, own in zip((FusedCodec, Codec), sums, strict=True):
+        message = torch.empty(10, row_bytes(4), dtype=torch.uint8)
+        kind(4, [(0, 640)], CPU).encode(flat, torch.zeros(10, BLOCK), message, own)
+    torch.testing.assert_close(*sums, rtol=1e-5, atol=0)
 
 
 def compare_far_offsets(folder: Path) -> None:
