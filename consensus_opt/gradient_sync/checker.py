@@ -1,8 +1,8 @@
 """Connects an optimizer or a hook to the comparisons of identical workers in ``comparison.py``."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Protocol
+from typing import TYPE_CHECKING
 from weakref import WeakSet
 
 import torch
@@ -15,18 +15,8 @@ from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports.tensors import is_capturing
 from consensus_opt.transports.transport import SoloTransport, Transport
 
-
-class _Comparison(Protocol):
-    """What an optimizer's step needs of a ``Comparison``."""
-
-    number: int
-
-    @property
-    def awaited(self) -> Sequence[Tensor]: ...
-
-    def stand_in_for_replay(self) -> None: ...
-
-    def compute(self) -> None: ...
+if TYPE_CHECKING:
+    from consensus_opt.gradient_sync.comparison import Comparison
 
 
 class Checker:
@@ -37,7 +27,6 @@ class Checker:
         compares: Whether those messages compare checksums; ``auto()`` needs them anyway.
         expects_identical: False while another method has left the workers apart.
         step: The number of the current step.
-        loads: How often the optimizer has loaded a state.
         names: The names of parameters by their ``id``, in the order of the model.
         stored_values: Returns the tensors that hold a parameter's values on this rank, for those
             parameters that an engine shards itself, or for which it keeps master weights.
@@ -59,10 +48,9 @@ class Checker:
         self.is_in_join = False
         self.expects_identical = True
         self.step = 1
-        self.loads = 0
         self.names: dict[int, str] = {}
         self.stored_values: Callable[[], Mapping[Tensor, list[Tensor]]] = dict
-        self.comparisons: WeakSet[_Comparison] = WeakSet()
+        self.comparisons: WeakSet[Comparison] = WeakSet()
 
     def turn_on(self, log: RunLog, transport: Transport, shards: Transport) -> None:
         """Compare the ranks that these transports connect, and report to this log."""
@@ -74,7 +62,8 @@ class Checker:
         self.is_on = self.inside.size * across.size > 1
 
     def note_load(self) -> None:
-        self.loads += 1
+        for comparison in self.comparisons:
+            comparison.has_loaded = True
 
     def with_times(self, record: RoundRecord, device: torch.device) -> RoundRecord:
         """End a step; add the workers' times and the wait in the script's calls to its record."""
