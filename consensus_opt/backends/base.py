@@ -45,15 +45,6 @@ class HostStaging:
         for device in {tensor.device for tensor in read.values() if tensor.is_cuda}:
             torch.cuda.current_stream(device).synchronize()
 
-    @classmethod
-    def of_messages(
-        cls,
-        sends: Sequence[Message],
-        receives: Sequence[Message],
-        needs_host: Callable[[Tensor], bool],
-    ) -> HostStaging:
-        return cls([data for _, data in sends], [target for _, target in receives], needs_host)
-
     def __getitem__(self, tensor: Tensor) -> Tensor:
         return self._buffers.get(_address(tensor), tensor)
 
@@ -97,6 +88,14 @@ class BackendTransport(PointToPoint):
     def start_gather(self, values: Tensor, out: Tensor) -> Pending:
         """Start to all-gather a few CPU values into the rows of ``out``."""
 
+    @abstractmethod
+    def _start_broadcast(self, data: Tensor, source: int) -> Pending:
+        """Start to broadcast bytes that lie where the backend can use them."""
+
+    @abstractmethod
+    def _post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
+        """Start messages that lie where the backend can use them."""
+
     def start_patient_gather(self, values: Tensor, out: Tensor) -> Pending:
         """As :meth:`start_gather`, for ranks that may start it more than the timeout apart.
 
@@ -112,9 +111,6 @@ class BackendTransport(PointToPoint):
     def _count(self, size: int) -> None:
         """Count the bytes that this rank sends in an operation that starts."""
         traffic.count(self.job_ranks[: self.size], size)
-
-    def _count_broadcast(self, flat: Tensor, source: int) -> None:
-        self._count(traffic.broadcast_bytes(flat, self.rank - source, self.size))
 
     def drop_messages(self) -> None:
         """Give up the operations in flight, if this backend would wait for them at exit."""
@@ -149,15 +145,43 @@ class BackendTransport(PointToPoint):
         self.start_gather(own, rows).wait()
         return rows
 
+    def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
+        self._count(sum(data.nbytes for _, data in sends))
+        inputs, outputs = ([data for _, data in each] for each in (sends, receives))
+        host = HostStaging(inputs, outputs, self._posts_from_host)
+        staged = ([(peer, host[data]) for peer, data in each] for each in (sends, receives))
+        return Then(self._post(*staged), host.copy_back)
+
+    def broadcast(self, flat: Tensor, source: int = 0) -> None:
+        self.wait_for_round()
+        host = HostStaging([flat] if source == self.rank else [], [flat], self._needs_host)
+        self._broadcast_each({source: host[flat]})
+        host.copy_back()
+
     def all_gather(self, flat: Tensor) -> None:
         """Stage the tensor once, and not for each rank's broadcast."""
+        self.wait_for_round()
         host = HostStaging([flat], [flat], self._needs_host)
-        super().all_gather(host[flat])
+        chunks = enumerate(host[flat].tensor_split(self.size))
+        self._broadcast_each({source: chunk for source, chunk in chunks if chunk.numel()})
         host.copy_back()
+
+    def _broadcast_each(self, by_source: dict[int, Tensor]) -> None:
+        """Start all broadcasts before the first wait, so that Horovod negotiates in one cycle."""
+        started = []
+        for source, values in by_source.items():
+            self._count(traffic.broadcast_bytes(values, self.rank - source, self.size))
+            started.append(self._start_broadcast(values.view(torch.uint8), source))
+        for each in started:
+            each.wait()
 
     def _needs_host(self, tensor: Tensor) -> bool:
         """Tell whether a tensor has to be staged in host memory for this backend."""
         return not tensor.is_cpu
+
+    def _posts_from_host(self, tensor: Tensor) -> bool:
+        """Tell the same of a point-to-point message."""
+        return self._needs_host(tensor)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(rank {self.rank} of {self.size})"

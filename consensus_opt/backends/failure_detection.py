@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
-from typing import Any, Protocol
+from typing import Any
 
 from consensus_opt.advice import DIVERGING_RANKS, advice
 from consensus_opt.backends import lifelines, threads
@@ -33,19 +33,6 @@ NCCL_ADVICE = (
 )
 
 
-class StatusStore(Protocol):
-    """The part of ``torch.distributed.Store`` that a liveness check uses; keys are ranks."""
-
-    def set(self, key: str, value: str) -> None:
-        """Report the status of rank ``key``; raise RuntimeError if the store is unreachable."""
-
-    def check(self, keys: list[str]) -> bool:
-        """Tell whether these ranks have reported."""
-
-    def get(self, key: str) -> bytes:
-        """Return the status that rank ``key`` has reported."""
-
-
 class LivenessCheck:
     """Finds out, after a failure, which ranks do not answer, or why one of them gave up.
 
@@ -54,7 +41,7 @@ class LivenessCheck:
     stopped or busy elsewhere. A rank that found a mismatch between ranks reports its description.
 
     Args:
-        store: Reachable by all ranks; others may use the keys that are no numbers.
+        store: A store of torch that all ranks reach; others may use the keys that are no numbers.
         rank: This rank.
         size: Number of ranks.
         timeout: Seconds to wait for the other ranks' reports; at most 30 are used.
@@ -68,7 +55,7 @@ class LivenessCheck:
     reason = ""
 
     def __init__(
-        self, store: StatusStore, rank: int, size: int, timeout: float, keeper: int | None = None
+        self, store: Any, rank: int, size: int, timeout: float, keeper: int | None = None
     ) -> None:
         self.store = store
         self._rank = rank
@@ -101,15 +88,20 @@ class LivenessCheck:
 
     def _report(self) -> None:
         with suppress(RuntimeError):
-            self.store.set(str(self._rank), self.reason or self.statuses.get(self._rank, _FAILED))
+            self._write(self.reason or self.statuses.get(self._rank, _FAILED))
+
+    def _write(self, status: str) -> None:
+        self.store.set(str(self._rank), status)
+
+    def _read(self, rank: int) -> bytes | None:
+        return self.store.get(str(rank)) if self.store.check([str(rank)]) else None
 
     def _check(self, is_busy: bool) -> None:
         with suppress(RuntimeError):
             if self.reason:
                 return
-            store: Any = self.store
-            if is_busy and hasattr(store, "clone"):  # a thread waits in it for a new connection
-                self.store = store.clone()
+            if is_busy:  # a thread waits in the store for a new connection
+                self.store = self.store.clone()
                 self._report()
             self._absent = self._wait_for_others()
 
@@ -122,11 +114,13 @@ class LivenessCheck:
             elif time.monotonic() - one_left_since > _LAST_RANK_SECONDS:
                 break
             time.sleep(0.02)
-            for rank in [rank for rank in absent if self.store.check([str(rank)])]:
+            for rank in absent.copy():
+                if (report := self._read(rank)) is None:
+                    continue
                 absent.remove(rank)
                 if rank == self._keeper:  # if it now exits with the store, it is not the cause
                     self._absent = absent
-                text = self.store.get(str(rank)).decode(errors="replace")
+                text = report.decode(errors="replace")
                 if text != _FAILED and not text.startswith(_AT_ONCE):
                     self.reason = text
                     return absent

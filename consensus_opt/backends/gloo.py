@@ -4,9 +4,8 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, cast
 
-import torch
 from torch import Tensor
 from torch.distributed import distributed_c10d
 
@@ -17,7 +16,7 @@ from consensus_opt.backends.stores import CONNECT_SECONDS
 from consensus_opt.backends.torch_distributed import Started, TorchTransport, Works
 from consensus_opt.transports import Pending
 from consensus_opt.transports.pipeline import wait_until_awaited
-from consensus_opt.transports.transport import Then
+from consensus_opt.transports.transport import Done, Then
 
 _NO_TIMEOUT = timedelta(days=20)
 """A timeout that no job reaches, and whose milliseconds still fit into 32 bits."""
@@ -77,8 +76,19 @@ class GlooTransport(TorchTransport):
 
     def start_gather(self, values: Tensor, out: Tensor) -> Pending:
         self._gathers += 1
-        works = super().start_gather(values, out)
-        return _Gather(self, works, self._gathers) if self.calls_peers else works
+        works = cast(Works, super().start_gather(values, out))
+        if not self.calls_peers:
+            return works
+        return Then(Done(), partial(self._wait_and_call, works, self._gathers))
+
+    def _wait_and_call(self, works: Works, number: int) -> None:
+        """Call the peers once training waits: all then answer the optimizers in one order."""
+        with self.waiting():
+            while not works.ends_within(_SLOW):
+                if wait_until_awaited(0):
+                    self._call(number)
+                    break
+        works.wait()
 
     def start_patient_gather(self, values: Tensor, out: Tensor) -> Pending:
         """Lift the timeout, which gloo counts from the start; a dead rank is still noticed."""
@@ -106,45 +116,9 @@ class GlooTransport(TorchTransport):
         threads.call_within(CONNECT_SECONDS, read)
         return any(int(number) > self._gathers for number in numbers)
 
-    def all_gather(self, flat: Tensor) -> None:
-        """Ask for the staging first, because a node's transport connects NCCL at that question."""
-        host = HostStaging([flat], [flat], self._needs_host)
-        super().all_gather(host[flat])
-        host.copy_back()
-
-    def broadcast(self, flat: Tensor, source: int = 0) -> None:
-        self.wait_for_round()
-        host = HostStaging([flat], [flat], self._needs_host)
-        data = host[flat].view(torch.uint8)
-        self._count_broadcast(data, source)
+    def _start_broadcast(self, data: Tensor, source: int) -> Pending:
         with self.naming():
-            works = Works(self, [Started(self._group.broadcast(data, source))])
-        works.wait()
-        host.copy_back()
+            return Works(self, [Started(self._group.broadcast(data, source))])
 
     def _needs_host(self, tensor: Tensor) -> bool:
         return not tensor.is_cpu
-
-
-class _Gather:
-    """Calls the peers once training waits: all then answer the optimizers in one order."""
-
-    def __init__(self, transport: GlooTransport, works: Any, number: int) -> None:
-        self._transport = transport
-        self._works: Works = works
-        self._number = number
-
-    def wait(self) -> None:
-        with self._transport.waiting():
-            while not self._ends_soon():
-                if wait_until_awaited(0):
-                    self._transport._call(self._number)
-                    break
-        self._works.wait()
-
-    def _ends_soon(self) -> bool:
-        for work, *_ in list(self._works.works):
-            with suppress(RuntimeError):  # this wait's own timeout leaves the operation running
-                work.wait(_SLOW)
-            return bool(work.is_completed())
-        return True

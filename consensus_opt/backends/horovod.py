@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import count, cycle
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
@@ -114,7 +115,6 @@ class HorovodTransport(BackendTransport):
         self._alltoalls: WeakValueDictionary[str, _Operation] = WeakValueDictionary()
         self._wire_bytes = 1
         self._duplicates = count()
-        self._liveness: LivenessCheck | None = None
         if self.size > 1:
             self._liveness = self._connect_liveness_check()
 
@@ -135,28 +135,27 @@ class HorovodTransport(BackendTransport):
 
     def start_sum(self, flat: Tensor) -> Pending:
         self._count(all_reduce_bytes(flat, self.size))
-        return self._in_place("sum", hvd.allreduce_async_, flat, op=hvd.Sum)
+        host = HostStaging([flat], [flat], self._needs_host)
+        started = self._start("sum", hvd.allreduce_async_, host[flat], op=hvd.Sum)
+        return Then(started, host.copy_back)
 
-    def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
+    def _post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
         """Start one alltoall; ranks without neighbours take part with an empty tensor."""
-        self._count(sum(data.nbytes for _, data in sends))
         splits = torch.zeros(self.size, dtype=torch.int32, device="cpu")
         for peer, data in sends:
             splits[peer] = data.numel()
-        host = HostStaging.of_messages(sends, receives, super()._needs_host)
         # A rank may wait for an operation earlier than others do, so names rotate.
         kind = f"alltoall {next(self._posts)}"
         if (earlier := self._alltoalls.get(kind)) is not None:
             earlier.wait()
-        wire = self._wire([host[data] for _, data in sends])
+        wire = self._wire([data for _, data in sends])
         started = self._alltoalls[kind] = self._start(kind, hvd.alltoall_async, wire, splits)
 
         def distribute() -> None:
             sizes = [target.numel() for _, target in receives]
             parts = torch.split(started.result[0], sizes)
             for (_, target), part in zip(receives, parts, strict=True):
-                host[target].copy_(part)
-            host.copy_back()
+                target.copy_(part)
 
         return Then(started, distribute)
 
@@ -171,31 +170,14 @@ class HorovodTransport(BackendTransport):
             torch.cat(parts, out=wire[:size])
         return wire
 
-    def broadcast(self, flat: Tensor, source: int = 0) -> None:
-        self.wait_for_round()
-        self._start_broadcast(flat, source).wait()
-
-    def all_gather(self, flat: Tensor) -> None:
-        """Start all broadcasts at once, so that Horovod negotiates them in one cycle."""
-        host = HostStaging([flat], [flat], self._needs_host)
-        chunks = enumerate(host[flat].tensor_split(self.size))
-        for started in [self._start_broadcast(chunk, m) for m, chunk in chunks if chunk.numel()]:
-            started.wait()
-        host.copy_back()
-
-    def _start_broadcast(self, flat: Tensor, source: int) -> Pending:
-        self._count_broadcast(flat, source)
-        root = self.process_set.ranks[source]
-        return self._in_place("broadcast", hvd.broadcast_async_, flat.view(torch.uint8), root)
+    def _start_broadcast(self, data: Tensor, source: int) -> Pending:
+        return self._start("broadcast", hvd.broadcast_async_, data, self.job_ranks[source])
 
     def _needs_host(self, tensor: Tensor) -> bool:
         return not tensor.is_cpu and (self.beside_nccl or not hvd.nccl_built())
 
-    def _in_place(
-        self, kind: str, call: Callable[..., int], tensor: Tensor, *arguments: Any, **options: Any
-    ) -> Pending:
-        host = HostStaging([tensor], [tensor], self._needs_host)
-        return Then(self._start(kind, call, host[tensor], *arguments, **options), host.copy_back)
+    def _posts_from_host(self, tensor: Tensor) -> bool:
+        return not tensor.is_cpu
 
     def start_gather(self, values: Tensor, out: Tensor) -> Pending:
         if self.process_set.process_set_id == 0:  # hvd.join() concerns only the global set
@@ -242,9 +224,9 @@ class HorovodTransport(BackendTransport):
             handle = call(tensor, *arguments, name=name, process_set=self.process_set, **options)
         _hold_tensors(handle, name)
         self._names[name] = _THREAD.initialization
-        return _Operation(self, handle, name)
+        return _Operation(partial(self._finish, handle, name))
 
-    def finish(self, handle: int, name: str) -> Any:
+    def _finish(self, handle: int, name: str) -> Any:
         """Wait for an operation, up to the timeout, and return what Horovod returns."""
         deadline = time.monotonic() + self.timeout
         pause = 1e-5
@@ -281,16 +263,14 @@ class _Operation:
 
     result: Any = None
 
-    def __init__(self, transport: HorovodTransport, handle: int, name: str) -> None:
-        self._transport = transport
-        self._handle = handle
-        self._name = name
+    def __init__(self, finish: Callable[[], Any]) -> None:
+        self._finish = finish
         self._lock = threading.Lock()
 
     def wait(self) -> None:
         with self._lock:  # the thread that needs its name may wait beside the one that receives
             if self.result is None:
-                self.result = self._transport.finish(self._handle, self._name)
+                self.result = self._finish()
 
 
 def meet_in_join(

@@ -11,6 +11,7 @@ import weakref
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
 from weakref import WeakSet
@@ -21,7 +22,7 @@ from torch import Tensor
 from torch.distributed import distributed_c10d
 
 from consensus_opt.backends import lifelines, process_groups
-from consensus_opt.backends.base import BackendTransport, HostStaging
+from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.connecting import connect_beside
 from consensus_opt.backends.failure_detection import LivenessCheck, failure
 from consensus_opt.backends.ledger import Ledger, Operation, awaiting
@@ -30,7 +31,7 @@ from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports import Pending, all_reduce_bytes
 from consensus_opt.transports.pipeline import is_in_background
 from consensus_opt.transports.point_to_point import Message
-from consensus_opt.transports.transport import Then
+from consensus_opt.transports.transport import Done
 
 _LIVE: WeakSet[TorchTransport] = WeakSet()
 
@@ -121,28 +122,26 @@ class TorchTransport(BackendTransport):
                 dist.all_reduce(flat.new_zeros(1), group=self._group)
         return super().start_exchange(flat, mixing, out)
 
-    def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
+    def _post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
         """Start to send and receive point-to-point messages.
 
         Messages in host memory use the methods of the group, because torch's functions need a
         default process group, which jobs under Horovod and MPI lack.
         """
-        self._count(sum(data.nbytes for _, data in sends))
-        if any(not (data.is_cpu or self._needs_host(data)) for _, data in (*sends, *receives)):
+        if any(not data.is_cpu for _, data in (*sends, *receives)):
             return self._post_on_device(sends, receives)
-        host = HostStaging.of_messages(sends, receives, self._needs_host)
         started = Works(self, [])
         works = started.works
         # No local variable may refer to a Work: in a traceback, it would defeat abandon().
         for peer, target in receives:
             message = self._ledger.message(peer, self.rank)
             with self.naming(peer):
-                works.append(Started(self._group.recv([host[target]], peer, 0), message, peer))
+                works.append(Started(self._group.recv([target], peer, 0), message, peer))
         for peer, data in sends:
             message = self._ledger.message(self.rank, peer)
             with self.naming(peer):
-                works.append(Started(self._group.send([host[data]], peer, 0), message, peer))
-        return Then(started, host.copy_back)
+                works.append(Started(self._group.send([data], peer, 0), message, peer))
+        return started
 
     def _post_on_device(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
         with self.naming():
@@ -177,18 +176,17 @@ class TorchTransport(BackendTransport):
 
     def all_gather(self, flat: Tensor) -> None:
         """With NCCL and equal chunks, make one call, in place."""
-        if not (self.waits_on_device and flat.is_cuda) or flat.numel() % self.size:
+        if not flat.is_cuda or self._needs_host(flat) or flat.numel() % self.size:
             super().all_gather(flat)
             return
         data = flat.view(torch.uint8)
         with self.naming():
             dist.all_gather_single(data, data.chunk(self.size)[self.rank], group=self._group)
 
-    def broadcast(self, flat: Tensor, source: int = 0) -> None:
-        self.wait_for_round()
-        self._count_broadcast(flat, source)
+    def _start_broadcast(self, data: Tensor, source: int) -> Pending:
         with self.naming():
-            dist.broadcast(flat.view(torch.uint8), self.job_ranks[source], group=self._group)
+            dist.broadcast(data, self.job_ranks[source], group=self._group)
+        return Done()
 
     def start_gather(self, values: Tensor, out: Tensor) -> Pending:
         """Send to all ranks directly: gloo's all-gather is a ring, with a latency for each hop."""
@@ -278,9 +276,16 @@ class Works:
                 self.works[0].work.wait()  # a local reference would defeat abandon()
             self.works.popleft()
 
+    def ends_within(self, time: timedelta) -> bool:
+        """Wait so long for a collective, which goes on running if that is too short."""
+        for each in list(self.works):
+            with suppress(RuntimeError):
+                each.work.wait(time)
+        return self.is_complete()
+
     def is_complete(self) -> bool:
         """Tell whether :meth:`wait` would return or raise at once."""
-        return all(each.work.is_completed() for each in self.works)
+        return all(each.work.is_completed() for each in list(self.works))
 
 
 def _check(group: dist.ProcessGroup | None) -> None:

@@ -102,22 +102,15 @@ class MemberTransport(BackendTransport):
         return self.size > 1 and not tensor.is_cpu and tensor.device.type not in self._groups
 
     def start_sum(self, flat: Tensor) -> Pending:
-        if self._needs_host(flat):
-            host = HostStaging([flat], [flat], self._needs_host)
-            return Then(self.start_sum(host[flat]), host.copy_back)
         self._count(all_reduce_bytes(flat, self.size))
-        return self._start(flat, lambda group: [group.allreduce([flat])])
+        host = HostStaging([flat], [flat], self._needs_host)
+        started = self._start(host[flat], lambda group: [group.allreduce([host[flat]])])
+        return Then(started, host.copy_back)
 
-    def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
+    def _post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
         if not sends and not receives:
             return Done()
         _, like = (sends or receives)[0]
-        if self._needs_host(like):
-            host = HostStaging.of_messages(sends, receives, self._needs_host)
-            staged = ([(peer, host[data]) for peer, data in each] for each in (sends, receives))
-            return Then(self.post(*staged), host.copy_back)
-
-        self._count(sum(data.nbytes for _, data in sends))
 
         def start(group: Any) -> list[Any]:
             if like.is_cuda:  # one after the other, NCCL's messages would wait for each other
@@ -128,13 +121,8 @@ class MemberTransport(BackendTransport):
 
         return self._start(like, start, is_collective=False)
 
-    def broadcast(self, flat: Tensor, source: int = 0) -> None:
-        self.wait_for_round()
-        host = HostStaging([flat] if source == self.rank else [], [flat], self._needs_host)
-        self._count_broadcast(flat, source)
-        sent = host[flat]
-        self._start(sent, lambda group: [group.broadcast(sent.view(torch.uint8), source)]).wait()
-        host.copy_back()
+    def _start_broadcast(self, data: Tensor, source: int) -> Pending:
+        return self._start(data, lambda group: [group.broadcast(data, source)])
 
     def gather(self, values: Tensor) -> Tensor:
         own = values.detach().cpu().contiguous()

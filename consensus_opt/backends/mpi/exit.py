@@ -99,10 +99,6 @@ class Exits:
         self._mpi.Request.Testsome(list(self._receives.values()))
         return [peer for peer, request in self._receives.items() if not request]
 
-    def extend_timeout(self, seconds: float) -> None:
-        """Raise the timeout to that of a new transport, if this is longer."""
-        self.timeout = max(self.timeout, seconds)
-
     def count(self, peers: Collection[int]) -> None:
         """Count one started operation with each of these ranks."""
         with self._lock:

@@ -10,6 +10,7 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
+from functools import reduce
 from typing import Any, NoReturn
 
 import torch
@@ -74,7 +75,7 @@ class MPITransport(BackendTransport):
         check_thread()
         self.takes_threads = _is_thread_multiple()
         self.job_ranks = _ranks_in_world(comm)
-        EXITS.extend_timeout(self.timeout)
+        EXITS.timeout = max(EXITS.timeout, self.timeout)
         EXITS.listen()
         EXITS.count(self.job_ranks)
         duplicate, request = self._comm.Idup()
@@ -102,15 +103,13 @@ class MPITransport(BackendTransport):
         """Start to sum a tensor over all ranks, in place.
 
         Open MPI uses a binomial tree for fewer than four ranks, and for any sum in place. The tree
-        sends up and then down, which takes at least twice as long on a slow link. So it is avoided
-        wherever a faster algorithm adds the values in the same order.
+        sends up and then down, which takes at least twice as long on a slow link, so it is avoided.
         """
         check_thread()
         host = HostStaging([flat], [flat], self._needs_host)
         EXITS.count(self.job_ranks)
         start = self._start_direct_sum if self.size < 4 else self._start_all_reduce
-        pending = start(host[flat])
-        return Then(pending, host.copy_back)
+        return Then(start(host[flat]), host.copy_back)
 
     def _start_direct_sum(self, values: Tensor) -> Pending:
         """Send the values to all peers; each rank adds them in the order of the ranks."""
@@ -121,46 +120,33 @@ class MPITransport(BackendTransport):
             terms[peer] = stack.enter_context(self.scratch(values))
         sends = [(peer, values) for peer in peers]
         receives = [(peer, terms[peer]) for peer in peers]
+        self._count(len(peers) * values.nbytes)
         messages = self._start(sends, receives, _SUM)
 
         def add() -> None:
             *others, last = (terms[m] for m in range(self.size))
             if others:
-                total = others[0]
-                for term in others[1:]:
-                    total.add_(term)
-                torch.add(total, last, out=values)
+                torch.add(reduce(Tensor.add_, others), last, out=values)
             stack.close()
 
         return Then(messages, add)
 
     def _start_all_reduce(self, values: Tensor) -> Pending:
-        """Start MPI's all-reduce, out of place if the number of ranks is a power of two.
-
-        Only then does the faster algorithm add the values in the same order as the tree.
-        """
+        """Start MPI's all-reduce from a copy of the values."""
         stack = ExitStack()
-        source: Any = MPI.IN_PLACE
-        if self.size.bit_count() == 1:
-            scratch = stack.enter_context(self.scratch(values))
-            scratch.copy_(values)
-            source = scratch.numpy()
+        source = stack.enter_context(self.scratch(values)).copy_(values)
         self._count(all_reduce_bytes(values, self.size))
-        request = self._comm.Iallreduce(source, values.numpy())
+        request = self._comm.Iallreduce(source.numpy(), values.numpy())
         messages = _Messages(self, [request], peers=[None], buffers=[source, values])
         return Then(messages, stack.close)
 
-    def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
+    def _post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
         check_thread()
-        host = HostStaging.of_messages(sends, receives, lambda tensor: not self._is_direct(tensor))
         # MPI knows no streams, so GPU memory has to be ready.
-        for device in {t.device for _, t in (*sends, *receives) if not host[t].is_cpu}:
+        for device in {t.device for _, t in (*sends, *receives) if not t.is_cpu}:
             torch.get_device_module(device).current_stream(device).synchronize()
         EXITS.count([self.job_ranks[peer] for peer, _ in (*sends, *receives)])
-        staged_sends = [(peer, host[data]) for peer, data in sends]
-        staged_receives = [(peer, host[target]) for peer, target in receives]
-        messages = self._start(staged_sends, staged_receives, _DATA)
-        return Then(messages, host.copy_back)
+        return self._start(sends, receives, _DATA)
 
     def _start(self, sends: Sequence[Message], receives: Sequence[Message], tag: int) -> Pending:
         """Post the sends first, so that a slow link carries both directions at once.
@@ -168,20 +154,14 @@ class MPITransport(BackendTransport):
         A large message waits for its receiver's acknowledgement. If a late rank received first,
         its own message would be acknowledged behind all of the peer's data, on the same connection.
         """
-        self._count(sum(data.nbytes for _, data in sends))
         sent = [self._comm.Isend(_buffer(data), peer, tag) for peer, data in sends]
         received = [self._comm.Irecv(_buffer(target), peer, tag) for peer, target in receives]
         return _Messages(self, received + sent, [peer for peer, _ in (*receives, *sends)])
 
-    def broadcast(self, flat: Tensor, source: int = 0) -> None:
-        self.wait_for_round()
+    def _start_broadcast(self, data: Tensor, source: int) -> Pending:
         check_thread()
-        data = flat.view(torch.uint8)
-        host = HostStaging([data] if source == self.rank else [], [data], self._needs_host)
         EXITS.count(self.job_ranks)
-        self._count_broadcast(flat, source)
-        self.complete([self._comm.Ibcast([host[data].numpy(), MPI.BYTE], source)])
-        host.copy_back()
+        return _Messages(self, [self._comm.Ibcast(_buffer(data), source)], [None])
 
     def start_gather(self, values: Tensor, out: Tensor) -> Pending:
         check_thread()
@@ -214,7 +194,7 @@ class MPITransport(BackendTransport):
             if waited > self.timeout:
                 raise TimeoutError(f"MPI did not complete the call in {self.timeout:g} s")
             EXITS.check(self.job_ranks)
-            if self._owns and self._statuses.any():
+            if self._owns and self._liveness.has_report():
                 raise TimeoutError("another rank gave up")
             time.sleep(pause)
             pause = min(2 * pause, _PAUSES[1])
@@ -226,11 +206,10 @@ class MPITransport(BackendTransport):
 
     def _use(self, comm: MPI.Intracomm) -> None:
         self._comm = comm
-        self._statuses = _StatusMessages(comm)
-        self._liveness = _LivenessCheck(self._statuses, self.rank, self.size, self.timeout)
+        self._liveness = _LivenessCheck(comm, self.timeout)
 
-    def _is_direct(self, tensor: Tensor) -> bool:
-        return tensor.is_cpu or (self.gpu_aware and not self.beside_nccl)
+    def _posts_from_host(self, tensor: Tensor) -> bool:
+        return not tensor.is_cpu and (self.beside_nccl or not self.gpu_aware)
 
     def __del__(self) -> None:
         with suppress(Exception):  # the interpreter may be shutting down
@@ -267,39 +246,32 @@ class _Messages:
 
 
 class _LivenessCheck(LivenessCheck):
-    """A liveness check in the calling thread, because MPI may not allow calls from another."""
+    """A liveness check without a store: a rank reports by sending its status to all others."""
 
-    def _run(self, call: Callable[[], None], seconds: float) -> bool:
-        call()
-        return True
-
-
-class _StatusMessages:
-    """A ``StatusStore`` made of messages: a rank reports by sending its status to all others."""
-
-    def __init__(self, comm: MPI.Intracomm) -> None:
+    def __init__(self, comm: MPI.Intracomm, timeout: float) -> None:
+        super().__init__(None, comm.rank, comm.size, timeout)
         self._comm = comm
-        self._texts: dict[str, bytes] = {}
+        self._texts: dict[int, bytes] = {}
 
-    def any(self) -> bool:
+    def has_report(self) -> bool:
         """Tell whether a rank has reported a failure."""
         return bool(self._texts) or self._comm.Iprobe(MPI.ANY_SOURCE, _FAILED)
 
-    def set(self, key: str, value: str) -> None:
-        text = value.encode()[:_MAX_STATUS_BYTES]  # MPI sends short messages eagerly
-        others = (peer for peer in range(self._comm.Get_size()) if peer != int(key))
+    def _run(self, call: Callable[[], None], seconds: float) -> bool:
+        call()  # MPI may not allow calls from another thread
+        return True
+
+    def _write(self, status: str) -> None:
+        text = status.encode()[:_MAX_STATUS_BYTES]  # MPI sends short messages eagerly
+        others = (peer for peer in range(self._size) if peer != self._rank)
         _ABANDONED.extend(self._comm.Isend([text, MPI.BYTE], peer, _FAILED) for peer in others)
 
-    def check(self, keys: list[str]) -> bool:
-        return all(k in self._texts or self._comm.Iprobe(int(k), _FAILED) for k in keys)
-
-    def get(self, key: str) -> bytes:
-        if key not in self._texts:
-            text = bytearray(_MAX_STATUS_BYTES)
-            status = MPI.Status()
-            self._comm.Recv([text, MPI.BYTE], int(key), _FAILED, status)
-            self._texts[key] = bytes(text[: status.Get_count(MPI.BYTE)])
-        return self._texts[key]
+    def _read(self, rank: int) -> bytes | None:
+        if rank not in self._texts and self._comm.Iprobe(rank, _FAILED, status := MPI.Status()):
+            text = bytearray(status.Get_count(MPI.BYTE))
+            self._comm.Recv([text, MPI.BYTE], rank, _FAILED)
+            self._texts[rank] = bytes(text)
+        return self._texts.get(rank)
 
 
 def _buffer(tensor: Tensor) -> Any:
