@@ -4,16 +4,13 @@ Each operation of Horovod waits for a cycle, which crosses the network several t
 advances the counter by which Horovod matches the script's unnamed collectives. Ours do neither.
 """
 
-import os
-import threading
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
+from functools import cache
 from typing import Any
 
-import torch.distributed as dist
-
 from consensus_opt.advice import advice
-from consensus_opt.backends import horovod_join, lifelines, process_groups
+from consensus_opt.backends import horovod_join, lifelines
 from consensus_opt.backends.gloo import GlooTransport
 from consensus_opt.backends.horovod import (
     ATTACHED,
@@ -26,13 +23,11 @@ from consensus_opt.backends.horovod import (
 )
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.replicas import group_into_workers
-from consensus_opt.backends.stores import CONNECT_SECONDS, Meeting, all_problems, meet
+from consensus_opt.backends.stores import CONNECT_SECONDS, Meeting, meet, try_gloo
 from consensus_opt.log import warn
 from consensus_opt.transports import Transport
 
 TRANSPORTS = (None, "gloo", "horovod")
-_DIST: Any = dist
-_HAS_WARNED = threading.Event()
 
 hvd.join = horovod_join.join  # for scripts that import only an optimizer from this package
 
@@ -52,9 +47,8 @@ def connect(
     if job.size == hvd.size():
         lifelines.watch(job, hvd.mpi_enabled())
     if name == "horovod":
-        world = HorovodTransport(process_set, timeout)
-        return group_into_workers(world, replica_size, hvd.local_rank())
-    if name is None and hvd.mpi_enabled():
+        job.largest_group = 0
+    elif name is None and hvd.mpi_enabled():
         job.largest_group = 2
     found = group_into_workers(job, replica_size, hvd.local_rank())
     return job.split([range(job.size)]) if found is job else found
@@ -74,7 +68,8 @@ class _Job(HorovodTransport):
         ranks = sorted(next(each for each in groups if self.rank in each))
         if self.size > 1 and len(ranks) <= self.largest_group:
             meeting = meet(self, ranks)
-            if not (problem := meeting.problem or self._try_gloo(meeting, ranks)):
+            store, host, _, problem = meeting
+            if not (problem := problem or try_gloo(self, ranks, store, host, CONNECT_SECONDS)):
                 job_ranks = [self.job_ranks[each] for each in ranks]
                 return BesideHorovod(meeting, ranks.index(self.rank), job_ranks, self.timeout)
             self.largest_group = 0
@@ -84,28 +79,15 @@ class _Job(HorovodTransport):
             return HorovodTransport(self.process_set, self.timeout)
         return super().split(groups)
 
-    def _try_gloo(self, meeting: Meeting, ranks: list[int]) -> str:
-        """Connect a group with a short timeout, and close it; return any rank's problem."""
-        place = _DIST.PrefixStore("trial", meeting.store), ranks.index(self.rank), len(ranks)
-        try:
-            group = process_groups.detached(place, CONNECT_SECONDS, meeting.host)
-        except (RuntimeError, ValueError) as error:
-            return all_problems(self, f"cannot connect gloo: {error}")
-        try:
-            return all_problems(self, "")
-        finally:
-            process_groups.release(group, os.getpid())
 
-
+@cache  # a job makes several transports
 def _warn_of_fallback(problem: str) -> None:
-    if not _HAS_WARNED.is_set():
-        _HAS_WARNED.set()
-        warn(
-            f"rounds go through Horovod, and wait for its cycles, because {problem}. Start with "
-            "horovodrun --network-interface NAME, and open the TCP ports between the nodes"
-            + advice('; or pass transport="horovod" to hvd.DistributedOptimizer'),
-            stacklevel=2,
-        )
+    warn(
+        f"rounds go through Horovod, and wait for its cycles, because {problem}. Start with "
+        "horovodrun --network-interface NAME, and open the TCP ports between the nodes"
+        + advice('; or pass transport="horovod" to hvd.DistributedOptimizer'),
+        stacklevel=2,
+    )
 
 
 class BesideHorovod(GlooTransport):

@@ -17,7 +17,7 @@ from consensus_opt.backends import process_groups
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.failure_detection import NCCL_ADVICE, brief
 from consensus_opt.backends.gloo import GlooTransport
-from consensus_opt.backends.stores import LOOPBACK, all_problems, machine, share_store
+from consensus_opt.backends.stores import LOOPBACK, machine, share_store, try_gloo
 from consensus_opt.transports import Pending
 from consensus_opt.transports.pipeline import is_in_background
 from consensus_opt.transports.point_to_point import Message
@@ -52,17 +52,8 @@ def inside_workers(
     seconds = min(world.timeout / 2, _TRIAL_SECONDS)  # the other ranks wait for the outcome
     meeting = share_store(world, ranks, LOOPBACK, seconds)
     store = meeting.store
-    problem = meeting.problem
-    if not problem:
-        try:
-            trial = NodeTransport(_DIST.PrefixStore("trial", store), rank, job_ranks, seconds)
-            trial.mean(torch.zeros(1, device="cpu"))
-        except (RuntimeError, OSError, ValueError) as error:
-            problem = f"fails in gloo: {brief(error.__cause__ or error)}"
-        problem = all_problems(world, problem)
-    if problem:
+    if problem := meeting.problem or try_gloo(world, ranks, store, None, seconds):
         raise RuntimeError(f"the ranks of a node cannot connect: {problem}. {LOOPBACK_ADVICE}")
-    trial.abandon()
     store.set_timeout(timedelta(seconds=world.timeout))
     stores = (_DIST.PrefixStore(str(number), store) for number in range(count))
     return [NodeTransport(each, rank, job_ranks, world.timeout) for each in stores]
@@ -104,7 +95,7 @@ class NodeTransport(GlooTransport):
         self.waits_on_device = True
         self._finalizer.detach()  # closing may block on other ranks
 
-    def post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
+    def _post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
         raise NotImplementedError("the ranks of a worker do not gossip; use the outer transport")
 
     def close_at_exit(self) -> None:

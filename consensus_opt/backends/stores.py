@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import psutil
 import torch.distributed as dist
 
+from consensus_opt.backends import process_groups
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.process_groups import LOOPBACK as LOOPBACK
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
@@ -90,6 +91,21 @@ def share_store(
             problem = f"cannot reach rank {world.job_ranks[ranks[0]]} at {there}: {error}"
     problems = all_problems(world, problem)
     return Meeting(store, host, int(port), problems)
+
+
+def try_gloo(
+    world: BackendTransport, ranks: Sequence[int], store: Any, host: str | None, seconds: float
+) -> str:
+    """Connect a gloo group with a short timeout, and close it; return :func:`all_problems`."""
+    place = _DIST.PrefixStore("trial", store), ranks.index(world.rank), len(ranks)
+    try:
+        group = process_groups.detached(place, seconds, host)
+    except (RuntimeError, OSError, ValueError) as error:
+        return all_problems(world, f"fails in gloo: {error}")
+    try:
+        return all_problems(world, "")
+    finally:
+        process_groups.release(group, os.getpid())
 
 
 def meet(world: BackendTransport, ranks: Sequence[int]) -> Meeting:

@@ -2,7 +2,6 @@
 
 import os
 import socket
-import threading
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,6 +13,7 @@ import pytest
 import torch
 
 from consensus_opt import ConsensusOptimizer, controlled_streaming, local_sgd, streaming
+from consensus_opt.backends import horovod_gloo
 from tests.engines.horovod.rank import (
     FOUR,
     FOUR_OVER_MPI,
@@ -102,14 +102,11 @@ def without_gloo_on_rank_1() -> Iterator[None]:
 def test_if_one_rank_cannot_connect_all_fall_back_and_rank_0_says_so_once() -> None:
     for obstacle, reason in (
         (without_route, "rank 1 cannot reach rank 0 at 127.0.0.1: no route"),
-        (without_gloo_on_rank_1, "cannot connect gloo"),
+        (without_gloo_on_rank_1, "fails in gloo"),
     ):
         model, inner = usual()
-        with (
-            mock.patch("consensus_opt.backends.horovod_gloo._HAS_WARNED", threading.Event()),
-            warnings.catch_warnings(record=True) as said,
-            obstacle(),
-        ):
+        horovod_gloo._warn_of_fallback.cache_clear()
+        with warnings.catch_warnings(record=True) as said, obstacle():
             warnings.simplefilter("always")
             optimizer = wrap(inner, local_sgd(2))
             plain = ConsensusOptimizer(usual()[1], local_sgd(2), timeout=TIMEOUT)
