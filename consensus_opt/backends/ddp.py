@@ -61,13 +61,13 @@ def between_workers(
         The transport between workers of ``size`` ranks; None where each rank is one.
     """
     found = {} if model is None else find(model)
-    by_node = divide(TorchTransport(None, timeout), size, local_rank()) if size == "node" else None
-    size = len(by_node[0]) if by_node else ranks_per_worker(size, dist.get_world_size())
     workers = None
-    if size > 1 and by_node:
-        workers = WorkersOfDDP(*process_groups.of_worker(by_node, timeout), timeout)
-    elif size > 1:
-        workers = WorkersOfDDP(*process_groups.of_replica(size, timeout), timeout)
+    if size == "node":
+        by_node = divide(TorchTransport(None, timeout), size, local_rank())
+        if len(by_node[0]) > 1:
+            workers = WorkersOfDDP(*process_groups.of_worker(by_node, timeout), timeout)
+    elif (ranks := ranks_per_worker(size, dist.get_world_size())) > 1:
+        workers = WorkersOfDDP(*process_groups.of_replica(ranks, timeout), timeout)
     for ddp, owner in found.items():
         route_to_worker(ddp, owner, workers.group if workers else None)
     return workers

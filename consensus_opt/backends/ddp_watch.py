@@ -25,31 +25,27 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from consensus_opt.backends import ddp, process_groups
 from consensus_opt.patching import WeakHook, instances
 
-
-class _Registrations:
-    """Shares one global hook: a finalizer that removed one of several could break torch's loop."""
-
-    def __init__(self) -> None:
-        self._listeners: list[WeakHook] = []
-
-    @contextmanager
-    def reported_to(self, listener: WeakHook) -> Iterator[None]:
-        """Tell a listener of each DDP that is made, with the module that it wraps."""
-        if not self._listeners:
-            self._hook = register_module_module_registration_hook(self._report)
-        self._listeners.append(listener)
-        yield
-        self._listeners.remove(listener)
-        if not self._listeners:
-            self._hook.remove()
-
-    def _report(self, module: nn.Module, name: str, child: nn.Module | None) -> None:
-        if isinstance(module, DDP) and child is not None:
-            for listener in list(self._listeners):
-                listener(module, child)
+_LISTENERS: list[WeakHook] = []
+_GLOBAL_HOOK = ExitStack()
+"""All listeners share it: a finalizer that removed one of several could break torch's loop."""
 
 
-_REGISTRATIONS = _Registrations()
+@contextmanager
+def _reporting_to(listener: WeakHook) -> Iterator[None]:
+    """Tell a listener of each DDP that is made, with the module that it wraps."""
+    if not _LISTENERS:
+        _GLOBAL_HOOK.enter_context(register_module_module_registration_hook(_report))
+    _LISTENERS.append(listener)
+    yield
+    _LISTENERS.remove(listener)
+    if not _LISTENERS:
+        _GLOBAL_HOOK.close()
+
+
+def _report(module: nn.Module, name: str, child: nn.Module | None) -> None:
+    if isinstance(module, DDP) and child is not None:
+        for listener in _LISTENERS:
+            listener(module, child)
 
 
 class DDPWatch:
@@ -89,7 +85,7 @@ class DDPWatch:
         for each, owner in self._known().items():
             self._report(each, owner)
         if not self._are_all_inside(self.found):
-            self._hooks.enter_context(_REGISTRATIONS.reported_to(WeakHook(self._on_registration)))
+            self._hooks.enter_context(_reporting_to(WeakHook(self._on_registration)))
             for module in _all_wrappers():
                 self._expect(module, module, module.register_forward_pre_hook)
 
@@ -194,7 +190,7 @@ class DDPWatch:
         self._hooks.close()
         self._has_stepped = True
         if self._never_ends:
-            self._hooks.enter_context(_REGISTRATIONS.reported_to(WeakHook(self._on_registration)))
+            self._hooks.enter_context(_reporting_to(WeakHook(self._on_registration)))
 
 
 def trained_ids(parameters: Iterable[Tensor]) -> set[int]:

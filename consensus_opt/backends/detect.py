@@ -1,14 +1,11 @@
 """What ``transport=None`` means: the backend that runs in this process."""
 
 import os
-from importlib import import_module
-from typing import NamedTuple, NoReturn, cast
 
 import torch.distributed as dist
 from torch import nn
 
 from consensus_opt.backends import ddp, lifelines
-from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.launcher import (
     UNSET,
     LaunchInfo,
@@ -20,30 +17,18 @@ from consensus_opt.backends.launcher import (
 )
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.replicas import group_into_workers
+from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.transports import SoloTransport, Transport
+lazy from consensus_opt.backends import horovod, horovod_gloo
+lazy from consensus_opt.backends.mpi import runtime
+lazy from consensus_opt.backends.mpi.transport import MPITransport
 
 _OVER_TORCH = "call consensus_opt.integrations.environment.init_process_group('gloo') (or 'nccl')"
 _TRANSPORTS = {
-    "torch.distributed": ("torch_distributed", "TorchTransport"),
-    "Horovod": ("horovod", "HorovodTransport"),
-    "MPI": ("mpi.transport", "MPITransport"),
+    "torch.distributed": "TorchTransport",
+    "Horovod": "HorovodTransport",
+    "MPI": "MPITransport",
 }
-
-
-class Candidate(NamedTuple):
-    """A backend that is initialised in this process, with the rank and size that it reports."""
-
-    backend: str
-    module: str
-    transport: str
-    rank: int
-    size: int
-
-    def connect(self, timeout: float | None) -> Transport:
-        """Return a transport over all ranks of the backend."""
-        adapter = import_module(f"consensus_opt.backends.{self.module}")
-        transport: Transport = getattr(adapter, self.transport)(timeout=timeout)
-        return transport
 
 
 def find_transport(
@@ -80,34 +65,35 @@ def find_transport(
         that is.
     """
     backends = running_backends()
-    running = [Candidate(name, *_TRANSPORTS[name], *ranks) for name, ranks in backends.items()]
-    for other in running[1:]:
-        one = running[0]
-        if (other.rank, other.size) != (one.rank, one.size):
+    backend, (rank, size) = next(iter(backends.items()), ("", (0, 1)))
+    for other, (its_rank, its_size) in backends.items():
+        if (its_rank, its_size) != (rank, size):
             raise RuntimeError(
-                f"{one.backend} says that this is rank {one.rank} of {one.size}, and "
-                f"{other.backend} that it is rank {other.rank} of {other.size}; choose the "
-                f"backend: pass transport={one.transport}() or transport={other.transport}()"
+                f"{backend} says that this is rank {rank} of {size}, and {other} that it is rank "
+                f"{its_rank} of {its_size}; choose the backend: pass "
+                f"transport={_TRANSPORTS[backend]}() or transport={_TRANSPORTS[other]}()"
             )
-    if all(each.size == 1 for each in running) and (doubt := disagreement()):
+    if size == 1 and (doubt := disagreement()):
         raise RuntimeError(doubt)
     launch = place()
-    several = any(each is not None and each.size > 1 for each in (*running, launch))
-    if not several:
+    if size == 1 and (launch is None or launch.size == 1):
         warn_of_idle_tasks()
-    elif "torch.distributed" not in backends and "Horovod" in backends and running[0].size > 1:
-        from consensus_opt.backends import horovod_gloo
-
-        return horovod_gloo.connect(None, timeout, replica_size)
-    elif "torch.distributed" not in backends:
-        world = _over_all_ranks(running, launch, timeout)
-        lifelines.watch(cast(BackendTransport, world), is_mpi=True)
-        return group_into_workers(world, replica_size, local_rank())
-    elif running[0].size > 1:
+    elif size == 1 and launch is not None:
+        _check_unconnected(backend, launch)
+        backend = backend or "MPI"
+    if backend == "torch.distributed":
         timeout = ddp.job_timeout(model) if timeout is None else timeout
-        if (found := ddp.between_workers(model, replica_size, timeout)) is not None:
-            return found
-    return _over_all_ranks(running, launch, timeout)
+        workers = ddp.between_workers(model, replica_size, timeout) if size > 1 else None
+        return workers or TorchTransport(timeout=timeout)
+    if backend == "Horovod" and size > 1:
+        return horovod_gloo.connect(None, timeout, replica_size)
+    if backend == "Horovod":
+        return horovod.HorovodTransport(timeout=timeout)
+    if backend == "MPI":
+        world = MPITransport(timeout=timeout)
+        lifelines.watch(world, is_mpi=True)
+        return group_into_workers(world, replica_size, local_rank())
+    return SoloTransport()
 
 
 def timeout_of_job(model: nn.Module | None) -> float | None:
@@ -134,55 +120,44 @@ def refuse_to_train_alone() -> None:
     warn_of_idle_tasks()
 
 
-def _over_all_ranks(
-    running: list[Candidate], launch: LaunchInfo | None, timeout: float | None
-) -> Transport:
-    if launch is None or launch.size == 1:
-        return running[0].connect(timeout) if running else SoloTransport()
-    if not running:
-        return _over_mpi(launch, timeout) if launch.mpi else _not_connected(launch)
-    found = running[0]
-    if found.module == "torch_distributed":
+def _check_unconnected(backend: str, launch: LaunchInfo) -> None:
+    """Raise unless MPI connects the launcher's processes, or an elastic job has shrunk to one."""
+    started = f"{launch.launcher} started {launch.size} processes ({launch.variable})"
+    if backend == "torch.distributed":
         refuse_to_train_alone()
-    if found.size == 1 and launch.variable != "HOROVOD_SIZE":  # elastic jobs shrink to one
+    if not backend and launch.mpi:
+        _start_mpi(started)
+    elif not backend:
+        calls = {
+            "WORLD_SIZE": "call torch.distributed.init_process_group('gloo') (or 'nccl')",
+            "HOROVOD_SIZE": "call horovod.torch.init()",
+        }
         raise RuntimeError(
-            f"{launch.launcher} started {launch.size} processes ({launch.variable}), and "
-            f"{found.backend} sees only this one, so that each would train by itself; start with "
-            f"the launcher that {found.backend} belongs to (torchrun, horovodrun, mpirun), or pass "
-            f"transport={found.transport}() if each is meant to train alone"
+            f"{started}, and no backend connects them in this one; "
+            f"{calls.get(launch.variable, _OVER_TORCH)} before ConsensusOptimizer, or pass "
+            "transport=...; to train alone, as in an interactive shell, start with "
+            f"{launch.variable}=1 python train.py"
         )
-    return found.connect(timeout)
+    elif launch.variable != "HOROVOD_SIZE":
+        raise RuntimeError(
+            f"{started}, and {backend} sees only this one, so that each would train by itself; "
+            f"start with the launcher that {backend} belongs to (torchrun, horovodrun, mpirun), or "
+            f"pass transport={_TRANSPORTS[backend]}() if each is meant to train alone"
+        )
 
 
-def _over_mpi(launch: LaunchInfo, timeout: float | None) -> Transport:
+def _start_mpi(started: str) -> None:
     try:
-        from consensus_opt.backends.mpi.runtime import MPI
-        from consensus_opt.backends.mpi.transport import MPITransport
+        runtime.check_running()  # this imports mpi4py, which starts MPI
     except ImportError as error:
         raise ImportError(
-            f"{launch.launcher} started {launch.size} processes ({launch.variable}), and no "
-            f"backend connects them in this one: {error}; or {_OVER_TORCH} before the optimizer"
+            f"{started}, and no backend connects them in this one: {error}; or {_OVER_TORCH} "
+            "before the optimizer"
         ) from error
-    transport = MPITransport(timeout=timeout)
-    if transport.size == 1:
-        library = MPI.Get_library_version().split(",")[0].splitlines()[0]
+    if runtime.MPI.COMM_WORLD.size == 1:
+        library = runtime.MPI.Get_library_version().split(",")[0].splitlines()[0]
         raise RuntimeError(
-            f"{launch.launcher} started {launch.size} processes ({launch.variable}), and mpi4py "
-            f"sees only this one, because its MPI ({library}) is another; start with that MPI's "
-            "mpirun, or build mpi4py for the launcher's: pip install --no-binary mpi4py mpi4py"
+            f"{started}, and mpi4py sees only this one, because its MPI ({library}) is another; "
+            "start with that MPI's mpirun, or build mpi4py for the launcher's: pip install "
+            "--no-binary mpi4py mpi4py"
         )
-    return transport
-
-
-def _not_connected(launch: LaunchInfo) -> NoReturn:
-    calls = {
-        "WORLD_SIZE": "call torch.distributed.init_process_group('gloo') (or 'nccl')",
-        "HOROVOD_SIZE": "call horovod.torch.init()",
-    }
-    call = calls.get(launch.variable, _OVER_TORCH)
-    raise RuntimeError(
-        f"{launch.launcher} started {launch.size} processes ({launch.variable}), and no "
-        f"backend connects them in this one; {call} before ConsensusOptimizer, or pass "
-        "transport=...; to train alone, as in an interactive shell, start with "
-        f"{launch.variable}=1 python train.py"
-    )

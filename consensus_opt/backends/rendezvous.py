@@ -20,6 +20,7 @@ from consensus_opt.backends.launcher import (
 from consensus_opt.backends.stores import serve_store, to_listen_on
 from consensus_opt.errors import TIMEOUT, PeerError, seconds
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
+lazy from consensus_opt.backends.mpi.transport import MPITransport
 
 
 def init_process_group(backend: str = "gloo", timeout: float | timedelta = TIMEOUT) -> None:
@@ -110,8 +111,6 @@ def _address(launch: LaunchInfo, timeout: float) -> tuple[str, int]:
 
 
 def _chosen_by_rank_zero(timeout: float) -> tuple[str, int]:
-    from consensus_opt.backends.mpi.transport import MPITransport
-
     with socket.socket(socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET) as probe:
         probe.bind(("", 0))  # finds a port that is free on all addresses, and does not listen
         own = f"{socket.getfqdn()} {probe.getsockname()[1]}"

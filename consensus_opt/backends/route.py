@@ -3,19 +3,15 @@
 ``gradient_sync/routes/__init__.py`` chooses the route for an engine, and says where each one is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torch import Tensor
 
 from consensus_opt.transports.tensors import local
 from consensus_opt.transports.transport import Transport
-
-if TYPE_CHECKING:
-    from consensus_opt.backends.ddp_watch import DDPWatch
+lazy from consensus_opt.backends.ddp_watch import DDPWatch
 
 
 class Route:
