@@ -12,7 +12,7 @@ import time
 from typing import Any
 
 from consensus_opt.backends.gradients import tickets
-from consensus_opt.backends.gradients.coordinator import Call, add_zeros, in_scripts_call
+from consensus_opt.backends.gradients.coordinator import Call, coordinators, in_scripts_call
 from consensus_opt.backends.horovod import (
     ATTACHED,
     HorovodTransport,
@@ -34,7 +34,8 @@ def join(device: int = -1) -> int:
 
     def answer_calls() -> None:
         time.sleep(_PAUSE)
-        add_zeros()
+        for coordinator in coordinators():
+            coordinator.add_zeros()
         for port, optimizer in optimizers.items():
             across = _across(optimizer)
             if not isinstance(across, HorovodTransport) and across.is_called():

@@ -4,7 +4,3 @@ As with DDP, the ranks of a worker all-reduce buckets of gradients during the ba
 are done when ``backward()`` returns, so clipping and GradScaler see the same gradients on all.
 As with Horovod, the ranks may run different passes, and a script may assign gradients itself.
 """
-
-from consensus_opt.backends.gradients.averager import GradientAverager
-
-__all__ = ["GradientAverager"]

@@ -8,7 +8,7 @@ prediction from earlier passes, and what that has missed is averaged when the pa
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from itertools import compress
 from threading import Lock
@@ -22,7 +22,7 @@ from consensus_opt.backends.gradients.autograd import after_backward, after_node
 from consensus_opt.backends.gradients.buckets import PredictedBucket, fill
 from consensus_opt.backends.gradients.coordinator import Call, Coordinator, Status, end_passes
 from consensus_opt.backends.gradients.edits import Averaged, Edit, needs_average
-from consensus_opt.backends.gradients.hooks import ParameterHooks, can_train
+from consensus_opt.backends.gradients.hooks import add_hook, can_train
 from consensus_opt.backends.gradients.settings import Connection, Reduction
 from consensus_opt.compression.checksums import checksum
 from consensus_opt.patching import patched
@@ -75,7 +75,7 @@ class GradientAverager:
         self._optimizer = optimizer
         self._connect = connect
         self._reduction = reduction
-        self._hooks = ParameterHooks(spans_workers=reduction is not None)
+        self._hooks = ExitStack()
         self._names: dict[Tensor, str] = {}  # of the parameters that are hooked
         self._in_pass: set[Tensor] = set()  # the parameters that the running pass has reached
         self._arrived: dict[Tensor, int] = {}  # in the last pass, each with its place in the order
@@ -88,7 +88,9 @@ class GradientAverager:
         self._has_data = True  # False while this rank has joined
         self._begin_step()
         self._parameters()
-        self._hooks.around_step(optimizer, self._before_step, self._after_step)
+        before = self._hooks.enter_context(optimizer.register_step_pre_hook(self._before_step))
+        optimizer._optimizer_step_pre_hooks.move_to_end(before.id, last=False)  # a script may clip
+        self._hooks.enter_context(optimizer.register_step_post_hook(self._begin_step))
         optimizer._gradient_averager = self
         if optimizer._is_stepping:  # an unpickled one connects in its first step
             self._wait(Call.STEP)
@@ -102,16 +104,12 @@ class GradientAverager:
 
     def remove(self) -> None:
         """Remove all hooks, and leave the negotiation."""
-        self._hooks.remove()
+        self._hooks.close()
         del self._optimizer._gradient_averager
         if self.key:
             del self._coordinator.averagers[self.key]
 
-    def _after_step(self, *_: Any) -> None:
-        sparse.allow_dense_reads(self._made_dense)
-        self._begin_step()
-
-    def _begin_step(self) -> None:
+    def _begin_step(self, *_: Any) -> None:
         self._averaged: dict[Tensor, Averaged] = {}  # unless autograd has added to them since
         self._reached = Counter[Tensor]()  # passes per parameter since the last synchronize()
         self._made_dense: dict[Tensor, int] = {}  # with the sparse dimensions that they had
@@ -126,7 +124,8 @@ class GradientAverager:
         named = self._optimizer.workers.context.inventory.shared()
         for name, parameter in named.items():
             if parameter not in self._names and can_train(parameter):
-                self._hooks.add(parameter, self._on_gradient)
+                handle = add_hook(parameter, self._on_gradient, self._reduction is not None)
+                self._hooks.enter_context(handle)
                 self._names[parameter] = name
         return [named[name] for name in sorted(named)]
 

@@ -373,12 +373,6 @@ def end_passes() -> None:
         coordinator.end_pass()
 
 
-def add_zeros() -> None:
-    """Let the coordinators of a rank in ``hvd.join()`` answer the ranks that still train."""
-    for coordinator in coordinators():
-        coordinator.add_zeros()
-
-
 @contextmanager
 def in_scripts_call(call: Call) -> Iterator[None]:
     """Wrap a call that the script makes on all ranks: see :meth:`Coordinator.in_call`."""
@@ -390,17 +384,12 @@ def in_scripts_call(call: Call) -> Iterator[None]:
             yield
 
 
-@contextmanager
-def unguarded() -> Iterator[None]:
+def unguarded() -> AbstractContextManager[object]:
     """Mark this thread's calls as the package's own, or as parts of one call of the script.
 
     Under ``consensus-opt run`` they go through the same patched functions as the script's calls.
     """
-    token = _IS_UNGUARDED.set(True)
-    try:
-        yield
-    finally:
-        _IS_UNGUARDED.reset(token)
+    return _IS_UNGUARDED.set(True)
 
 
 def is_unguarded() -> bool:

@@ -1,7 +1,7 @@
 """What a gradient route tells a ``GradientAverager``: with whom it averages, and how."""
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 import torch
@@ -9,7 +9,6 @@ from torch import Tensor
 
 from consensus_opt.backends.gradients.coordinator import Coordinator
 from consensus_opt.transports import Pending, Transport
-from consensus_opt.transports.transport import Done
 
 
 class Connection(NamedTuple):
@@ -35,5 +34,5 @@ class Reduction(NamedTuple):
 
     start: Callable[[Sequence[str], Tensor, Sequence[Tensor]], list[Pending]]
     bucket_values: Callable[[int], int]
-    compare: Callable[[dict[str, Tensor], bool], Pending] = lambda *_: Done()
-    waiting: Callable[[torch.device], AbstractContextManager[Any]] = nullcontext
+    compare: Callable[[dict[str, Tensor], bool], Pending]
+    waiting: Callable[[torch.device], AbstractContextManager[Any]]
