@@ -25,13 +25,12 @@ from consensus_opt.elastic.store import configured_address
 from consensus_opt.methods import Method
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.rounds import Rounds
+lazy from consensus_opt.elastic.workers import ElasticWorkers
 
 
 def find_rounds(inventory: Inventory, method: Method) -> Rounds:
     """Return rounds, among the members of an elastic job where the environment names a store."""
     rounds = Rounds(inventory, method)
     if address := configured_address():
-        from consensus_opt.elastic.workers import ElasticWorkers
-
         rounds.workers = ElasticWorkers(rounds, address)
     return rounds

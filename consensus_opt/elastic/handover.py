@@ -2,8 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 import torch
@@ -18,27 +17,8 @@ PARTS = {"trainable": set, "groups": list, "order": dict, "optimizer": dict, "st
 """The types of what :func:`state_of` returns beside the model's tensors."""
 
 
-class Optimizer(Protocol):
-    """What an elastic job needs of a ``ConsensusOptimizer``."""
-
-    workers: Any
-    mean_model: Any
-    param_groups: list[dict[str, Any]]
-
-    @property
-    def inner(self) -> torch.optim.Optimizer: ...
-
-    def state_dict(self) -> dict[str, Any]: ...
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None: ...
-
-    def averaged(self) -> AbstractContextManager[None]: ...
-
-    def train(self) -> None: ...
-
-
-def state_of(optimizer: Optimizer, stateful: Sequence[Any]) -> dict[str, Any]:
-    """Return what a newcomer needs, without copying a tensor."""
+def state_of(optimizer: Any, stateful: Sequence[Any]) -> dict[str, Any]:
+    """Return what a newcomer needs of a ``ConsensusOptimizer``, without copying a tensor."""
     tensors = _tensors(optimizer.workers.context.inventory)
     names = {id(tensor): name for name, tensor in tensors.items()}
     return {
@@ -52,7 +32,7 @@ def state_of(optimizer: Optimizer, stateful: Sequence[Any]) -> dict[str, Any]:
 
 
 @torch.no_grad()
-def load(state: dict[str, Any], optimizer: Optimizer, stateful: Sequence[Any]) -> None:
+def load(state: dict[str, Any], optimizer: Any, stateful: Sequence[Any]) -> None:
     """Load what :func:`state_of` returned on another node.
 
     Its ``"tensors"`` are pairs of a name and values here, so that only one has to exist at a time.

@@ -1,13 +1,10 @@
 """Reads JSON from the store or from a peer, and checks it against the type that is expected."""
 
-from __future__ import annotations
-
 import json
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from pydantic import TypeAdapter
+lazy import pydantic  # it is slow to import
 
 _SHOWN = 120
 """Characters of a value that a message quotes."""
@@ -31,11 +28,9 @@ def parse(kind: Any, data: bytes, what: str = "the value") -> Any:
 
     A named tuple is the list of its fields. If the value has a method ``check``, that is called.
     """
-    from pydantic import ValidationError  # pydantic is slow to import
-
     try:
         value = _validator(kind).validate_python(json.loads(data))
-    except ValidationError as error:
+    except pydantic.ValidationError as error:
         first = error.errors()[0]
         place = "".join(f"[{index!r}]" for index in first["loc"])
         raise Malformed(what + place, first["input"], f"well formed ({first['msg']})") from None
@@ -47,10 +42,8 @@ def parse(kind: Any, data: bytes, what: str = "the value") -> Any:
 
 
 @cache
-def _validator(kind: Any) -> TypeAdapter[Any]:
-    from pydantic import TypeAdapter
-
-    return TypeAdapter(kind)
+def _validator(kind: Any) -> pydantic.TypeAdapter[Any]:
+    return pydantic.TypeAdapter(kind)
 
 
 def require(holds: object, what: str, found: object, expected: str) -> None:

@@ -94,11 +94,11 @@ class ElasticWorkers(FixedWorkers):
                     job.membership.stop()
                     raise
 
-    def _barrier(self, optimizer: handover.Optimizer) -> None:
+    def _barrier(self, optimizer: Any) -> None:
         """Check that no member is still in the body of the loop, in another collective call."""
         self.atomically(lambda: optimizer.workers.handshake(Call.LOOP))
 
-    def _enter(self, optimizer: handover.Optimizer, stop: int, stateful: Sequence[Any]) -> None:
+    def _enter(self, optimizer: Any, stop: int, stateful: Sequence[Any]) -> None:
         if self._has_entered:
             node.refuse("a second loop over steps()", "write one loop over all epochs")
         # A state that cannot be sent raises now, and not when a node joins.
@@ -109,7 +109,7 @@ class ElasticWorkers(FixedWorkers):
         self._job.open(described, self._rounds.state.clock, device)
         self._has_entered = True
 
-    def _join(self, optimizer: handover.Optimizer, stateful: Sequence[Any]) -> None:
+    def _join(self, optimizer: Any, stateful: Sequence[Any]) -> None:
         """Wait for a roster with this node, and take worker 0's state."""
         job = self._job
         self._raise_error()
@@ -121,7 +121,7 @@ class ElasticWorkers(FixedWorkers):
             if self._hand_over(optimizer, stateful, is_new=job.transport.rank > 0):
                 return
 
-    def _admit(self, optimizer: handover.Optimizer, stateful: Sequence[Any]) -> None:
+    def _admit(self, optimizer: Any, stateful: Sequence[Any]) -> None:
         """Connect the newcomers, and send them the mean model; if that fails, they ask again."""
         job = self._job
         optimizer.train()  # the body of the loop may have ended in eval()
@@ -138,9 +138,7 @@ class ElasticWorkers(FixedWorkers):
                     self._hand_over(optimizer, stateful, is_new=False)
                     return
 
-    def _hand_over(
-        self, optimizer: handover.Optimizer, stateful: Sequence[Any], is_new: bool
-    ) -> bool:
+    def _hand_over(self, optimizer: Any, stateful: Sequence[Any], is_new: bool) -> bool:
         job = self._job
         rounds = self._rounds
         receiver = transfer.Receiver(job.local, self._most_bytes)
@@ -174,7 +172,7 @@ class ElasticWorkers(FixedWorkers):
         )
 
     def _transfer(
-        self, optimizer: handover.Optimizer, stateful: Sequence[Any], receiver: transfer.Receiver
+        self, optimizer: Any, stateful: Sequence[Any], receiver: transfer.Receiver
     ) -> bool:
         """Send, receive or stand by; tell whether that has completed on all ranks of this node."""
         job, transport = self._job, self._job.transport

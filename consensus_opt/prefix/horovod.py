@@ -30,6 +30,11 @@ from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.monitoring.wording import named
 from consensus_opt.rounds.state_dict.format import METHOD
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
+lazy from consensus_opt.backends import horovod as backend
+lazy from consensus_opt.backends.horovod_gloo import connect
+lazy from consensus_opt.backends.horovod_tensors import without_equal
+lazy from consensus_opt.integrations import horovod as hvd
+lazy from consensus_opt.integrations.horovod.options import refuse_gradient_options
 
 _REPLACED = ("broadcast_parameters", "join", "shutdown")
 """The functions of which the adapter has its own versions."""
@@ -122,9 +127,7 @@ class _Guards:
         self._is_active: Callable[[], bool] = lambda: False
 
     def activate(self) -> None:
-        from consensus_opt.backends.horovod import initialization, is_running
-
-        self._is_active = partial(is_running, initialization())
+        self._is_active = partial(backend.is_running, backend.initialization())
         self._horovod.join = self.guarded_join  # the adapter's import has put its own there
 
     def call(self, name: str, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -138,8 +141,6 @@ class _Guards:
             original = partial(_broadcast_unequal, original)
         if is_beside_training or not self._is_active():
             return original(*args, **kwargs)
-        from consensus_opt.integrations import horovod as hvd
-
         if name == "join":
             return self._join(partial(hvd.join, *args, **kwargs))
         if name in _REPLACED:
@@ -159,11 +160,6 @@ class _Guards:
 
     def _join(self, join: Callable[[], int]) -> int:
         """Wait for the ranks that still have data, and then go on with the reports of all."""
-        from consensus_opt.backends.horovod import allgather_values
-
-        method = self._job.given_method
-        if method.keeps_workers_identical and method.auto is None:
-            return join()
         supervisors = [each for each in list(self._script.listeners) if each.is_active]
         self._script.hide()  # this rank takes part in the others' rounds
         for each in supervisors:
@@ -171,7 +167,7 @@ class _Guards:
         last_rank = join()
         self._script.collectives.after_join()
         own = {each.number: each.steps_taken for each in supervisors}
-        of_ranks = allgather_values(own, "reports")
+        of_ranks = backend.allgather_values(own, "reports")
         for each in supervisors:
             if all(each.number in steps for steps in of_ranks):
                 each.after_join([steps[each.number] for steps in of_ranks])
@@ -195,8 +191,6 @@ class _Guards:
 
 def _broadcast_unequal(original: Callable[..., Any], params: Any, root_rank: int) -> Any:
     """Precede ``hvd.broadcast_parameters``, and leave out what all ranks have already."""
-    from consensus_opt.backends.horovod_tensors import without_equal
-
     return original(without_equal(params), root_rank)
 
 
@@ -204,9 +198,6 @@ def _create_optimizer(
     job: PrefixedJob, guards: _Guards, resets: Resets, original: Any, /, *args: Any, **kwargs: Any
 ) -> Any:
     """Return our optimizer, or Horovod's if these arguments rule ours out; collective."""
-    from consensus_opt.integrations import horovod as hvd
-    from consensus_opt.integrations.horovod.options import refuse_gradient_options
-
     bound = signature(original).bind(*args, **kwargs)
     bound.apply_defaults()
     arguments = bound.arguments
@@ -257,10 +248,8 @@ def _follow(job: PrefixedJob, guards: _Guards, optimizer: Any) -> None:
 
 def _connect_after_reset(job: PrefixedJob, guards: _Guards, optimizer: Any) -> None:
     """Connect the present ranks, with the method of rank 0; collective."""
-    from consensus_opt.backends.horovod import allgather_values
-
     own = {METHOD: describe(optimizer.method)} if optimizer.workers.context.saves_method else {}
-    optimizer.follow_saved_method({"history": allgather_values(own, "method")[0]})
+    optimizer.follow_saved_method({"history": backend.allgather_values(own, "method")[0]})
     optimizer.workers.engine.replica_size = _agree_on_replica_size(job)
     optimizer.set_method(optimizer.method)  # this connects, and lets auto() time its rung anew
     if optimizer.clock:
@@ -272,12 +261,9 @@ def _connect_after_reset(job: PrefixedJob, guards: _Guards, optimizer: Any) -> N
         _follow(job, guards, optimizer)
 
 
-def _connect_all_ranks(backend: str) -> Any:
+def _connect_all_ranks(across: str) -> Any:
     """Return a new transport over all ranks, with the backend that reaches the other workers."""
-    from consensus_opt.backends.horovod import HorovodTransport
-    from consensus_opt.backends.horovod_gloo import connect
-
-    return connect(name="horovod" if backend == HorovodTransport.backend else "gloo")
+    return connect(name="horovod" if across == backend.HorovodTransport.backend else "gloo")
 
 
 def _scripts_state(optimizer: Any, state: dict[str, Any]) -> Any:
@@ -292,10 +278,8 @@ def _scripts_state(optimizer: Any, state: dict[str, Any]) -> Any:
 
 def _agree_on_replica_size(job: PrefixedJob) -> ReplicaSize:
     """Compare the ranks through Horovod, because such a job has no store of torch; collective."""
-    from consensus_opt.backends.horovod import HorovodTransport
-
     try:
-        transport = HorovodTransport()
+        transport = backend.HorovodTransport()
         descriptions = gather_texts(transport, job.describe_rank())
     except PeerError as error:
         text = f"the ranks that Horovod has listed as missing {LACKS_COMMAND}"

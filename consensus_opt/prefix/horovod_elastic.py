@@ -10,6 +10,8 @@ from functools import wraps
 from typing import Any
 from weakref import WeakKeyDictionary
 
+lazy from horovod.common.exceptions import HorovodInternalError, HostsUpdatedInterrupt
+
 from consensus_opt.backends import ledger
 from consensus_opt.backends.gloo import GlooTransport
 from consensus_opt.backends.gradients import coordinator
@@ -33,7 +35,6 @@ class Resets:
 
     def run(self, original: Any, function: Callable[..., Any], reset: Callable[[], None]) -> Any:
         """Stand in for the function behind the decorator ``hvd.elastic.run``."""
-        from horovod.common.exceptions import HorovodInternalError, HostsUpdatedInterrupt
 
         @wraps(function)
         def train(*args: Any, **kwargs: Any) -> Any:
