@@ -56,10 +56,6 @@ class MixingMatrix:
         """Total number of messages in one exchange: the non-zeros off the diagonal."""
         return int(np.count_nonzero(self.weights) - np.count_nonzero(self.weights.diagonal()))
 
-    def self_weight(self, rank: int) -> float:
-        """Return W[rank, rank]: the weight of the rank's own parameters."""
-        return float(self.weights[rank, rank])
-
     def receives(self, rank: int) -> tuple[tuple[int, float], ...]:
         """Return the (peer, weight) pairs that ``rank`` mixes in, ascending, without itself."""
         row = self.weights[rank]

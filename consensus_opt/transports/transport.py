@@ -181,12 +181,6 @@ class Transport(ABC):
         self.wait_for_round()
         self.start_mean(flat, flat).wait()
 
-    def exchange(self, flat: Tensor, mixing: MixingMatrix) -> None:
-        """Run :meth:`start_exchange` in place, bucket by bucket, and wait for it."""
-        self.wait_for_round()
-        for part in torch.split(flat, max(1, self.bucket_bytes // flat.element_size()), dim=-1):
-            self.start_exchange(part, mixing, part).wait()
-
     def share(self, values: Tensor, out: Tensor) -> tuple[Transport, Tensor, Tensor]:
         """Return the transport between workers, and this rank's shard of both tensors."""
         return self, values, out
@@ -272,7 +266,7 @@ def terms(mixing: MixingMatrix, rank: int) -> Terms:
 
     Equal weights are multiplied in once, at the end, which saves a pass for each peer.
     """
-    own, peers = mixing.self_weight(rank), mixing.receives(rank)
+    own, peers = float(mixing.weights[rank, rank]), mixing.receives(rank)
     if all(abs(weight - own) < 1e-12 for _, weight in peers):
         return Terms(1.0, tuple((peer, 1.0) for peer, _ in peers), own)
     return Terms(own, peers, 1.0)

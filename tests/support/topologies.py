@@ -2,6 +2,7 @@
 
 import networkx as nx
 import numpy as np
+import torch
 
 from consensus_opt.topology import (
     BaseGraph,
@@ -14,6 +15,7 @@ from consensus_opt.topology import (
     Topology,
     Torus,
 )
+from consensus_opt.transports import Transport
 
 SIZES = [1, 2, 3, 5, 8, 12, 25, 64]
 FOR_ANY_SIZE = [
@@ -30,6 +32,13 @@ FOR_ANY_SIZE = [
 EVERY_CASE = [(t, n) for t in FOR_ANY_SIZE for n in SIZES]
 A_GRAPH = nx.Graph([(0, 1), (1, 2), (2, 0), (2, 3)])
 A_MATRIX = [[0.5, 0.5, 0.0], [0.0, 0.5, 0.5], [0.5, 0.0, 0.5]]
+
+
+def exchange(transport: Transport, flat: torch.Tensor, mixing: MixingMatrix) -> None:
+    """Gossip once, in place and bucket by bucket."""
+    transport.wait_for_round()
+    for part in flat.split(max(1, transport.bucket_bytes // flat.itemsize), dim=-1):
+        transport.start_exchange(part, mixing, part).wait()
 
 
 def matrices(topology: Topology, n: int) -> list[MixingMatrix]:

@@ -12,6 +12,7 @@ from consensus_opt.topology import topology
 from tests.support.harness import run_ranks
 from tests.support.problems import random_rows, same
 from tests.support.thoroughness import examples
+from tests.support.topologies import exchange
 
 RANKS = 4
 DTYPES = [torch.float32, torch.float64, torch.float16, torch.bfloat16]
@@ -58,7 +59,7 @@ def test_chunks_of_any_size_give_the_bits_of_the_stacked_workers(cases: list[Cas
         mixing = topology(name).mixing(RANKS, phase)
         rows = random_rows(RANKS, width, seed, dtype)
         transport, stacked = StackedTransport(RANKS), rows.clone()
-        transport.exchange(stacked, mixing)
+        exchange(transport, stacked, mixing)
         mean = rows.double().mean(0)
         for rank, outcome in enumerate(ranks):
             mixed, average, sent = outcome[seed]

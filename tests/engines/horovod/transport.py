@@ -22,6 +22,7 @@ from tests.engines.horovod.rank import (
 )
 from tests.support import parity
 from tests.support.problems import flat, random_rows, stacked
+from tests.support.topologies import exchange
 
 DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.float64)
 
@@ -36,8 +37,8 @@ def test_an_exchange_is_bitwise_identical_to_that_of_stacked_workers() -> None:
             transport.bucket_bytes = 2048 if name == "ring" else 8 << 20
             mixing = topology(name).mixing(n, 1)
             mine, all_rows = rows[rank].clone(), rows.clone()
-            transport.exchange(mine, mixing)
-            StackedTransport(n).exchange(all_rows, mixing)
+            exchange(transport, mine, mixing)
+            exchange(StackedTransport(n), all_rows, mixing)
             assert torch.equal(mine, all_rows[rank]), (name, dtype)
 
 
@@ -115,7 +116,7 @@ def test_a_process_set_is_a_world_of_its_own() -> None:
     transport = hvd.HorovodTransport(own, timeout=TIMEOUT)
     values = torch.tensor([float(hvd.rank())])
     transport.broadcast(sent := values.clone(), source=1)
-    transport.exchange(mixed := values.clone(), topology("ring").mixing(2, 0))
+    exchange(transport, mixed := values.clone(), topology("ring").mixing(2, 0))
     assert transport.gather(values).flatten().tolist() == own.ranks
     assert (transport.rank, transport.size) == (hvd.rank() // 2, 2)
     assert (sent.item(), mixed.item()) == (own.ranks[1], sum(own.ranks) / 2)

@@ -24,6 +24,7 @@ from tests.engines.mpi.rank import RANK, SIZE, WORLD, sgd
 from tests.support import uneven
 from tests.support.launchers import Checks, report
 from tests.support.problems import mlp, train
+from tests.support.topologies import exchange
 
 FAILURES = Checks()
 
@@ -40,7 +41,7 @@ def rank_1_is_lost() -> None:
         time.sleep(3600)
     row, ring = torch.ones(8), topology("ring").mixing(SIZE, 0)
     calls: dict[str, Callable[[], Any]] = {
-        "exchange": lambda: [gossip.exchange(row, ring) for _ in range(3)],
+        "exchange": lambda: [exchange(gossip, row, ring) for _ in range(3)],
         "mean": lambda: collective.mean(row),
         "construction": lambda: MPITransport(timeout=1.0),
     }
@@ -100,7 +101,7 @@ def all_exit_and_rank_0_is_late() -> None:
     """Rank 2 has exited while its neighbours still wait for rank 0, which then saves."""
     transport = MPITransport(timeout=3600)
     time.sleep(2 * (RANK == 0))
-    transport.exchange(torch.ones(8), topology("ring").mixing(SIZE, 0))
+    exchange(transport, torch.ones(8), topology("ring").mixing(SIZE, 0))
     time.sleep(2 * (RANK == 0))
     report(RANK, "saved")
     if RANK == 3:

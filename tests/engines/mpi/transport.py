@@ -17,6 +17,7 @@ from consensus_opt.topology import topology
 from tests.engines.mpi.rank import RANK, SIZE, TIMEOUT, WORLD, error_of, sgd
 from tests.support.launchers import Checks
 from tests.support.problems import random_rows
+from tests.support.topologies import exchange
 
 CHECKS = Checks()
 DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.float64)
@@ -58,8 +59,8 @@ class Recorder(MPI.Intracomm):
 class Staging(MPITransport):
     """Lets everything through host memory, as if the tensors here lay on a GPU."""
 
-    def _is_direct(self, tensor: Tensor) -> bool:
-        return False
+    def _posts_from_host(self, tensor: Tensor) -> bool:
+        return True
 
 
 def compare(transport: MPITransport, width: int = 1003) -> list[str]:
@@ -71,8 +72,8 @@ def compare(transport: MPITransport, width: int = 1003) -> list[str]:
         for name in ("complete", "ring", "one_peer_exponential", "base2"):
             mixing = topology(name).mixing(n, 1)
             mine, stacked = rows[rank].clone(), rows.clone()
-            transport.exchange(mine, mixing)
-            StackedTransport(n).exchange(stacked, mixing)
+            exchange(transport, mine, mixing)
+            exchange(StackedTransport(n), stacked, mixing)
             odd += [] if torch.equal(mine, stacked[rank]) else [f"{name} {dtype}"]
         mine = rows[rank].clone()
         transport.mean(mine)
@@ -148,8 +149,8 @@ def four_megabytes_both_ways() -> bool:
     transport = MPITransport(timeout=TIMEOUT)
     rows = random_rows(SIZE, 1 << 20)  # far above the size up to which MPI sends ahead
     mine = rows[RANK].clone()
-    transport.exchange(mine, topology("ring").mixing(SIZE, 0))
-    StackedTransport(SIZE).exchange(rows, topology("ring").mixing(SIZE, 0))
+    exchange(transport, mine, topology("ring").mixing(SIZE, 0))
+    exchange(StackedTransport(SIZE), rows, topology("ring").mixing(SIZE, 0))
     return torch.equal(mine, rows[RANK])
 
 

@@ -43,6 +43,7 @@ from tests.engines.mpi.rank import RANK, SIZE, TIMEOUT, WORLD, error_of, sgd
 from tests.support import parity, quantized, streamed, uneven
 from tests.support.launchers import Checks, attempt, report
 from tests.support.problems import flat, mlp, random_rows, train
+from tests.support.topologies import exchange
 
 CHECKS = Checks()
 UNEVEN = ("local_sgd_2", "ring", "one_peer")
@@ -142,7 +143,7 @@ def unusual_strides() -> list[tuple[Tensor, Tensor, bool]]:
     results = []
     for k, parameter in enumerate(mine):
         rows = torch.stack([make(rank)[k].detach().reshape(-1) for rank in range(SIZE)])
-        StackedTransport(SIZE).exchange(rows, topology("ring").mixing(SIZE, 0))
+        exchange(StackedTransport(SIZE), rows, topology("ring").mixing(SIZE, 0))
         kept = parameter.stride() == strides[k] or k == 3
         results.append((parameter.detach().reshape(-1), rows[RANK], kept))
     return results
@@ -269,7 +270,7 @@ def thread_level() -> dict[str, Any]:
     tasks = len(os.listdir("/proc/self/task"))
     transport = MPITransport(timeout=TIMEOUT)
     row = torch.full((8,), float(RANK))
-    transport.exchange(row, topology("ring").mixing(SIZE, 0))
+    exchange(transport, row, topology("ring").mixing(SIZE, 0))
     transport.mean(row)
     tasks = len(os.listdir("/proc/self/task")) - tasks
     errors: list[str] = []

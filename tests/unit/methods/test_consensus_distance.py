@@ -15,6 +15,7 @@ from consensus_opt.methods.consensus_distance import Distance, of_squares
 from consensus_opt.topology import topology
 from tests.support import sketches
 from tests.support.problems import random_rows, same, stacked
+from tests.support.topologies import exchange
 
 WIDTH = 300_000
 TURNS = 40
@@ -221,8 +222,8 @@ def test_a_round_counts_the_bytes_of_its_measurement() -> None:
     method = consensus_control("ring", target=math.inf, during=(0.0, 1.0), accelerated=False)
     _, optimizer = stacked(random_rows(4, 100), method)
     optimizer.step()
-    exchange, sketch = 4 * 2 * 100 * 4, 4 * 3 * 512 * 8
-    assert optimizer.bytes_sent == exchange + sketch
+    gossip, sketch = 4 * 2 * 100 * 4, 4 * 3 * 512 * 8
+    assert optimizer.bytes_sent == gossip + sketch
 
 
 # ------------------------------------------------------------------ what it foretells
@@ -241,7 +242,7 @@ def test_a_sketch_foretells_the_sketches_after_any_number_of_exchanges(
     for exchanges, squares in zip(range(6), forecast, strict=False):
         after = rows.clone()
         for mixing in gossip.matrices(n, 3, exchanges) if exchanges else ():
-            StackedTransport(n).exchange(after, mixing)
+            exchange(StackedTransport(n), after, mixing)
         sketches = Sketch(64).gather([after], StackedTransport(n))[0]
         expected = ((sketches - sketches.mean(0)) ** 2).mean(0)
         np.testing.assert_allclose(squares, expected, rtol=1e-6, atol=1e-12)

@@ -9,6 +9,7 @@ from consensus_opt.rounds.monitoring.telemetry import RoundRecord
 from consensus_opt.topology import topology
 from consensus_opt.topology.polynomial_gossip import polynomial_exchanges
 from tests.support.control_oracle import Oracle, WatchedTransport
+from tests.support.topologies import exchange
 
 N = 8
 
@@ -45,7 +46,7 @@ def test_the_oracle_counts_what_matrix_products_need(
         flat = torch.from_numpy(x.copy())
         for exchanges in made:
             for mixing in gossip.matrices(N, 0, exchanges):
-                transport.exchange(flat, mixing)
+                exchange(transport, flat, mixing)
         oracle(_round(sum(made), target))
         (judged,) = oracle.judged
         held = _distance(flat.numpy()) <= target

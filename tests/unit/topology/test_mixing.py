@@ -41,7 +41,7 @@ def test_R075_R084_sends_and_receives_rebuild_the_matrix_and_match_each_other(
     topology: Topology, n: int
 ) -> None:
     for matrix in matrices(topology, n):
-        rebuilt = np.diag([matrix.self_weight(rank) for rank in range(n)])
+        rebuilt = np.diag(matrix.weights.diagonal())
         for rank in range(n):
             for peer, weight in matrix.receives(rank):
                 rebuilt[rank, peer] = weight
@@ -70,14 +70,14 @@ def test_messages_of_a_directed_matrix_go_one_way() -> None:
     matrix = FromMatrix(A_MATRIX).mixing(3)
     assert matrix.receives(0) == ((1, 0.5),)
     assert matrix.sends(0) == (2,)
-    assert matrix.self_weight(0) == 0.5
+    assert matrix.weights[0, 0] == 0.5
     assert matrix.messages == 3
 
 
 def test_a_zero_on_the_diagonal_is_no_message() -> None:
     swap = MixingMatrix(np.array([[0.0, 1.0], [1.0, 0.0]]))
     assert swap.messages == 2
-    assert swap.self_weight(0) == 0
+    assert swap.weights[0, 0] == 0
 
 
 def test_weights_cannot_be_written_and_do_not_follow_the_array_they_came_from() -> None:
