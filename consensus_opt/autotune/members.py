@@ -29,6 +29,13 @@ class Member(NamedTuple):
     step: int = 0
 
 
+class Choice(NamedTuple):
+    """A rung's method, and the bandwidth and the risk for which it was chosen."""
+
+    method: Method
+    reasons: tuple[float, str]
+
+
 class Members(SideBySide):
     """The optimizers that count as one job.
 
@@ -36,7 +43,8 @@ class Members(SideBySide):
         window_start: The step after which the present window has begun.
         surveyed: The number of members at the latest survey.
         copies: The most fp32 copies of the model that a rung has added to the memory so far.
-        is_announced: Whether the log has the times of the present rung.
+        is_recorded: Whether the records have the times of the present rung.
+        announced: The latest choice that the default log has named.
     """
 
     def __init__(self, settings: object, is_resumed: bool) -> None:
@@ -52,7 +60,8 @@ class Members(SideBySide):
         self.rungs: list[Rung] = []
         self.choice: Method | None = None
         self.copies = 0.0
-        self.is_announced = False
+        self.is_recorded = False
+        self.announced: Choice | None = None
         self._sketch: Tensor | None = None
 
     @property

@@ -4,7 +4,6 @@ All ranks have to stop for a survey in the same step. A rank whose own steps cal
 it in its next header: that of the backward pass, or that of a round.
 """
 
-import logging
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -15,13 +14,12 @@ import torch
 from consensus_opt.autotune import ladder, optimizers, survey, wording
 from consensus_opt.autotune.climb import Phase
 from consensus_opt.autotune.ladder import FP32_BYTES, Job, Link, Rung
-from consensus_opt.autotune.members import Member, Members
+from consensus_opt.autotune.members import Choice, Member, Members
 from consensus_opt.autotune.window import EXPOSED_STEPS, Timing, Window
 from consensus_opt.backends import memory
 from consensus_opt.compression.parameters import ONE_BIT
 from consensus_opt.compression.parameters.matrices import Split
 from consensus_opt.gradient_sync.exchange import FRUGAL_PASSES
-from consensus_opt.log import LOG
 from consensus_opt.methods import Method
 from consensus_opt.methods.auto import MAX_GAP, Auto, Decision
 from consensus_opt.methods.description.calls import as_call
@@ -69,7 +67,7 @@ def prepare_start(keeper: Keeper) -> None:
     trained = context.trained(())
     device = next((each.device for each in trained if each.is_cuda), torch.device("cpu"))
     _, risk = optimizers.examine(context.engine.base_optimizer, workers)
-    with context.guard.hold():
+    with context.guard.hold(), keeper.monitor.log.probing(context.job):
         link, _ = survey.probe(context, device)
         own = sum(local(each).numel() for each in trained)
         values, has_risk = survey.largest(context, [own, bool(risk)])
@@ -255,11 +253,11 @@ class Tuner:
     def _decide(self, keeper: Keeper, findings: _Findings) -> None:
         """Make the members' choice, unless the start goes on."""
         members = self._members
-        max_gap = _auto_of(keeper).max_gap
+        auto = _auto_of(keeper)
         job = findings.job
         link = self._given_link
         carried = None if link is None else FP32_BYTES * job.params / link  # bytes in a step
-        members.rungs = ladder.rungs(job, max_gap, findings.trust, carried)
+        members.rungs = ladder.rungs(job, auto.max_gap, findings.trust, carried)
         present = _rung_of(keeper, members.rungs)
         if findings.report.is_frugal:
             present = ladder.frugal(job)
@@ -269,7 +267,8 @@ class Tuner:
             chosen = climb.advance_untimed(members.rungs, seen, Link(carried))
         else:
             if climb.needs_probe(present, seen.timing):
-                probe = survey.probe(keeper.context, _parameters(keeper).device)
+                with keeper.monitor.log.probing(keeper.context.job):
+                    probe = survey.probe(keeper.context, _parameters(keeper).device)
                 climb.note_probe(seen.step, *probe)
                 keeper.monitor.log.bandwidth = climb.link.bandwidth
             chosen = climb.advance(members.rungs, present, seen)
@@ -278,40 +277,52 @@ class Tuner:
         members.window = Window(chosen.method.round_trip)
         members.window_start = members.steps
         members.sketches.clear()
-        members.choice = self._announce(keeper, findings, present, chosen)
-
-    def _announce(self, keeper: Keeper, findings: _Findings, present: Rung, chosen: Rung) -> Method:
-        """Return the method of the chosen rung with its decision, and say why."""
-        members = self._members
-        auto = _auto_of(keeper)
-        clock = keeper.state.clock
-        job = findings.job
-        facts = f"is given link {auto.link or 0:g}"
-        if self._given_link is None:
-            facts = wording.measured(members.climb, findings.report.seen, job.params, present)
-        line = f"At step {clock}, auto() {facts}{wording.of_data(findings.cosine, job.risk)}."
-        call = as_call(chosen.method)
-        log = keeper.monitor.log
         decision = auto.decision
         if decision is None or chosen != present:
-            decision = Decision(clock)
-            too_far = "Control has not held the consensus distance." * findings.is_too_far
-            choice = f"It chooses --method '{call}'{'' if self.is_settled else ', and times it'}."
-            risk = wording.of_risk(job.risk, auto.max_gap) * (chosen.name != ladder.EXACT)
-            line = " ".join(filter(None, [line, too_far, choice, risk]))
-            log.note_decision(line)
-            members.is_announced = self.is_settled
-        else:
-            line += f" It keeps --method '{call}', which it chose at step {decision.step}."
-            if self.is_settled and not members.is_announced:
-                log.note_decision(line)
-                members.is_announced = True
-            elif keeper.context.is_rank_0:
-                LOG.log(logging.DEBUG, "consensus_opt: %s", line)
+            decision = Decision(keeper.state.clock)
+            members.is_recorded = False
+        self._announce(keeper, findings, present, chosen)
         lasting = job.risk if job.risk in optimizers.LASTING else (auto.decision or decision).risk
         settings = replace(auto, decision=replace(decision, trust=findings.trust, risk=lasting))
         check_identical = keeper.context.method.check_identical
-        return replace(chosen.method, auto=settings, check_identical=check_identical)
+        members.choice = replace(chosen.method, auto=settings, check_identical=check_identical)
+
+    def _announce(self, keeper: Keeper, findings: _Findings, present: Rung, chosen: Rung) -> None:
+        """Record a decision. The default log names the first, and leaves out later trials.
+
+        It names another method once the job has settled on it, or has a new reason for it.
+        """
+        members = self._members
+        if members.is_recorded:
+            return
+        members.is_recorded = self.is_settled
+        auto = _auto_of(keeper)
+        job, seen = findings.job, findings.report.seen
+        earlier = members.announced
+        choice = Choice(chosen.method, (members.climb.link.bandwidth, job.risk))
+        is_news = earlier is None or (
+            choice.method != earlier.method
+            and (self.is_settled or findings.is_too_far or choice.reasons != earlier.reasons)
+        )
+        if is_news:
+            members.announced = choice
+
+        facts = f"is given link {auto.link or 0:g}"
+        details = wording.of_data(findings.cosine, job.risk)
+        if self._given_link is None:
+            facts = wording.measured(members.climb, seen)
+            details = f"{wording.of_times(members.climb, seen, job.params, present)} {details}"
+        option = f"--method '{as_call(chosen.method)}'"
+        verdict = f"It chooses {option}{', so the workers take local steps' * chosen.streams}."
+        if auto.decision and chosen == present and not (is_news and earlier):
+            verdict = f"It keeps {option}, which it chose at step {auto.decision.step}."
+        sentences = [
+            f"At step {keeper.state.clock}, auto() {facts}.",
+            "Control has not held the consensus distance." * findings.is_too_far,
+            verdict,
+            wording.of_risk(job.risk, auto.max_gap) * (chosen.name != ladder.EXACT),
+        ]
+        keeper.monitor.log.note_decision(" ".join(filter(None, sentences)), details, is_news)
 
 
 def _auto_of(keeper: Keeper) -> Auto:

@@ -2,32 +2,31 @@
 
 import math
 
-from quantiphy import Quantity
-
 from consensus_opt.advice import advice
 from consensus_opt.autotune.climb import Climb, Seen
 from consensus_opt.autotune.ladder import FP32_BYTES, Rung
 from consensus_opt.autotune.optimizers import RISKS
+from consensus_opt.rounds.monitoring.wording import duration, speed
 
 
-def measured(climb: Climb, seen: Seen, params: int, present: Rung) -> str:
-    """Name the link, the times of the window that has just ended, and those of other rungs."""
-    bandwidth = _scaled(8 * climb.link.bandwidth, "bit/s")
-    link = f"a link of {bandwidth} with a round trip of {_scaled(2 * climb.link.latency, 's')}"
-    timing = seen.timing
-    if timing is None:
-        return f"has measured {_scaled(seen.elapsed, 's')} since its setup, and {link}"
-    text = (
-        f"has measured steps of {_scaled(timing.seconds, 's')} that compute for "
-        f"{_scaled(timing.computed, 's')}, and {link} "
-        f"(link {FP32_BYTES * params / climb.link.bandwidth / timing.computed:.3g})"
-    )
+def measured(climb: Climb, seen: Seen) -> str:
+    """Name the link, and the steps of the window that has just ended."""
+    steps = f" and steps of {duration(seen.timing.seconds)}" if seen.timing else ""
+    return f"has measured a link of {speed(climb.link.bandwidth)}{steps}"
+
+
+def of_times(climb: Climb, seen: Seen, params: int, present: Rung) -> str:
+    """Give the figures behind a choice, with the value for ``auto(link=)``."""
+    text = f"A round trip takes {duration(2 * climb.link.latency)}."
+    if seen.timing is not None:
+        link = FP32_BYTES * params / climb.link.bandwidth / seen.timing.computed
+        text += f" Steps compute for {duration(seen.timing.computed)}, which is link {link:.3g}."
     others = [
-        f"{name} {_scaled(each.timing.seconds, 's')}"
+        f"{name} {duration(each.timing.seconds)}"
         for name, each in climb.trials.items()
         if name != present.name and each.link.bandwidth == climb.link.bandwidth
     ]
-    return f"{text}; other steps took: {', '.join(others)}" if others else text
+    return f"{text} Other steps took: {', '.join(others)}." if others else text
 
 
 def of_data(cosine: float | None, risk: str) -> str:
@@ -35,7 +34,7 @@ def of_data(cosine: float | None, risk: str) -> str:
     if cosine is None:
         return ""
     verb = "differ" if risk == "data" else "are alike"
-    return f"; the workers' data {verb} (a cosine of {cosine:.2f})"
+    return f"The workers' data {verb} (a cosine of {cosine:.2f})."
 
 
 def of_risk(risk: str, max_gap: float) -> str:
@@ -51,7 +50,3 @@ def of_risk(risk: str, max_gap: float) -> str:
         f"The workers stay identical, because {reason}: {how} allows local steps, and may end "
         f"{gap:g} above DDP's loss."
     )
-
-
-def _scaled(value: float, unit: str) -> str:
-    return Quantity(value, unit).render(prec=2)

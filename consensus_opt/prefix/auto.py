@@ -13,7 +13,6 @@ from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.prefix.guarantees.fall_back import Job
 from consensus_opt.prefix.guarantees.supervisor import Supervisor
 from consensus_opt.prefix.last_step import Followed
-from consensus_opt.prefix.notices import say_on_rank_0
 
 
 class AutoFollower:
@@ -36,7 +35,6 @@ class AutoFollower:
         self._job = job
         self._followed = followed
         self._make_supervisor = make_supervisor
-        self._has_stepped = False
         self._clock = optimizer.clock
         optimizer.register_step_post_hook(self._after_step)
 
@@ -45,7 +43,6 @@ class AutoFollower:
         only_accumulates = optimizer.clock == self._clock  # as DeepSpeed's engine may
         if optimizer.method.auto is None or only_accumulates:
             return
-        self._has_stepped = True
         self._clock = optimizer.clock
         optimizer._defer(partial(self._follow, optimizer, optimizer._keeper))
 
@@ -66,11 +63,5 @@ class AutoFollower:
     def _supervisor_for(self, optimizer: ConsensusOptimizer) -> Supervisor | None:
         """Return the supervisor, and make it if local steps have just begun; collective."""
         if self._followed.supervisor is None and optimizer.workers.has_rounds:
-            log = optimizer.workers.monitor.log
-            if self._has_stepped:
-                log.start_note = ""  # the start line has been printed
-            supervisor = self._make_supervisor()
-            if self._has_stepped:
-                say_on_rank_0(f"The workers now take local steps. {log.start_note}".strip())
-            self._job.training.supervise(self._followed, supervisor)
+            self._job.training.supervise(self._followed, self._make_supervisor())
         return self._followed.supervisor

@@ -157,7 +157,7 @@ class PrefixedJob:
             if self.options.total_steps is not None:
                 optimizer.total_steps = self.options.total_steps
             return None
-        self._logs.add(workers.monitor.log, workers.context.diagnostics)
+        self._logs.add(workers.monitor.log)
 
         def make_supervisor() -> Supervisor:
             written = weights or Weights(optimizer.models)

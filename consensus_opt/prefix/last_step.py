@@ -187,7 +187,8 @@ class Training:
             self._in_loop[supervisor] = progress
         if progress.names_saved_model and optimizer.workers.has_rounds and progress.last_step:
             caveat = "" if progress.has_common_model else _SAVES_OWN
-            say_on_rank_0(f"Step {progress.last_step} averages the workers.{caveat}")
+            note = f"Step {progress.last_step} averages the workers.{caveat}"
+            optimizer.workers.monitor.log.add_note(note)
 
     def _last_step(self, optimizer: ConsensusOptimizer) -> int | None:
         """Return the clock at which training ends; raise if it is needed and unknown."""

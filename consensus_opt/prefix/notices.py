@@ -12,7 +12,6 @@ from consensus_opt.advice import DIVERGING_RANKS
 from consensus_opt.backends import launcher, threads
 from consensus_opt.log import LOG, write
 from consensus_opt.rounds.guard import Guard
-from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
 from consensus_opt.rounds.monitoring.run_log import RunLog
 
 NOTICE_SECONDS = 60
@@ -63,13 +62,12 @@ class Logs:
         """Count anew: a framework logs each of its trainings anyway."""
         self._in_training = 0
 
-    def add(self, log: RunLog, diagnostics: Diagnostics) -> None:
+    def add(self, log: RunLog) -> None:
         """Let the first few optimizers log, and the last one when the process ends."""
         self._in_training += 1
         if self._in_training <= _LOGGED_OPTIMIZERS:
             return
         log.is_muted = True
-        diagnostics.routine_level = logging.DEBUG
         if not self._muted:
             Finalize(None, self._finish, exitpriority=1)
         self._muted.append(log)

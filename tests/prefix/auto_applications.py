@@ -1,6 +1,7 @@
 """Applications as in ``applications.py``, for ``consensus-opt run --method 'auto(link=15)'``."""
 
 import copy
+import logging
 import os
 import sys
 from collections.abc import Callable
@@ -287,6 +288,7 @@ def frameworks() -> None:
     def forked_rank(rank: int) -> None:
         os.environ["MASTER_PORT"] = "1"  # Accelerate and Lightning find the group, and use no port
         connect(rank)
+        logging.getLogger("consensus_opt").setLevel("DEBUG")  # it names the last step
         pairs = (pair for step in range(8) for pair in zip(*batch(0, step), strict=True))
         samples = [{"inputs": inputs, "labels": labels} for inputs, labels in pairs]
         for name, resume in ("Trainer", None), ("Trainer resumes", str(FOLDER / "checkpoint-14")):

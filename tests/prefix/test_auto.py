@@ -21,7 +21,7 @@ def choices(lines: str) -> list[str]:
 
 def assert_whole_job_and_resume(said: dict[str, str]) -> None:
     assert choices(said["a whole job"]) == THERE_AND_BACK
-    assert "The workers now take local steps. Their common model" in said["a whole job"]
+    assert "so the workers take local steps" in said["a whole job"]
     assert "It keeps --method 'controlled_streaming(" in said["a resume"]
     assert choices(said["a resume"]) == ["quantized_gradients"]
 

@@ -19,7 +19,7 @@ MODULE = "tests.prefix.applications"
 PYTHON = [sys.executable, "-m", MODULE]
 BIN = Path(sys.executable).parent
 START = "Training starts on 2 workers of 1 rank"
-TOTALS = "Training with|Training is at step|Time: |Link: |Model: |Advice: "
+TOTALS = "Training with|Time: |Link: |Model: |Advice: "
 PROFILE = "PATH HOME OMP_NUM_THREADS TORCH_EXTENSIONS_DIR DS_ACCELERATOR GLOO_SOCKET_IFNAME"
 """What a user's shell profile would set on each node."""
 PDSH = """#!/bin/bash
@@ -70,7 +70,7 @@ def test_spawned_ranks_log_once_and_pickle_a_plain_wrapper(tmp_path: Path) -> No
     output = output_of(
         *RUN, "--method=quantized_gradients(bits=8)", "--", *PYTHON, "spawn", tmp_path
     )
-    start, ending, _, link, _, _ = re.findall("consensus_opt: (.+)", output)
+    start, ending, _, link, _ = re.findall("consensus_opt: (.+)", output)
     assert start == (
         f"{START} (backend gloo) with quantized_gradients(bits=8). "
         "The workers send their gradients in 8 bits."
@@ -82,7 +82,7 @@ def test_spawned_ranks_log_once_and_pickle_a_plain_wrapper(tmp_path: Path) -> No
 
 def test_trainer_and_lightning_in_forked_ranks_save_their_own_checkpoints(tmp_path: Path) -> None:
     output = output_of(*RUN, *PYTHON, "fork", tmp_path)
-    start, _, time, _, _, _ = re.findall("consensus_opt: (.+)", output)
+    start, _, time, _, _ = re.findall("consensus_opt: (.+)", output)
     assert START in start
     assert f"{4 + 2 + 3 + 3} steps took" in time
     names = "prefixed.ckpt own.ckpt checkpoint-4/optimizer.pt checkpoint-4/training_args.bin"

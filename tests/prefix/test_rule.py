@@ -503,8 +503,6 @@ def lambda_module(forward: Any, head: nn.Module, ddp: DDP) -> Any:
 
 @CHECKS.add
 def without_the_memory_for_a_common_model_the_workers_stay_identical(rank: int) -> None:
-    with saying("Their common model takes up to"):
-        after_steps(1)
     with (
         mock.patch.object(memory, "free_bytes", return_value=0 if rank else math.inf),
         saying(FALLS_BACK, "which rank 1 cannot spare"),

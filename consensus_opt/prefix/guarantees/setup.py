@@ -17,10 +17,10 @@ _FP32_BYTES = 4
 def start_common_model(
     optimizer: ConsensusOptimizer, common_model: CommonModel, ranks: BackendTransport
 ) -> str:
-    """Start it and tell the user in the start line, or return what rules it out; collective."""
+    """Start it, or return what rules it out; collective."""
     workers = optimizer.workers
     if optimizer.method.topology is not None:
-        note = "Gossip has no common model."
+        workers.monitor.log.add_note("Gossip has no common model.")
     elif optimizer.mean_model.has_modes:
         return "the optimizer's eval() writes weights of its own, which differ between the workers"
     else:
@@ -31,12 +31,9 @@ def start_common_model(
         size = Quantity(needed, "B").render(prec=2)
         if not all(fits):
             return f"their common model takes {size}, which rank {fits.index(0)} cannot spare"
-        note = f"Their common model takes up to {size} on each rank."
     workers.context.latest_mean.is_wanted = True
     is_sharded = not common_model.weights.needs_all_shards
     common_model.mean.connect(ranks, workers, is_sharded, common_model)
-    log = workers.monitor.log
-    log.start_note = f"{log.start_note} {note}".strip()
     return ""
 
 

@@ -108,7 +108,7 @@ class Translation(Extension):
                     f"values, and {context.spell('translate', False)} turns this off."
                 )
             named.update(changes)
-            LOG.log(context.diagnostics.routine_level, "consensus_opt: %s", line)
+            LOG.debug("consensus_opt: %s", line)
 
     def factors(self, context: Context, state: State, is_compiled: bool) -> Factors | None:
         """Return the factors, or None to keep the settings. A compiled step's rarely change."""

@@ -4,9 +4,8 @@ from consensus_opt.rounds.monitoring.run_log import RunLog, latest_logs
 
 
 def curves_of(log: RunLog, number: int = 0) -> dict[str, float]:
-    """Return the figures of the optimizer with this number, whose log then prints no progress."""
+    """Return the figures of the optimizer with this number."""
     prefix = f"consensus_{number}" if number else "consensus"
-    log.has_curves = True
     found = log.figures() | {f"method/{name}": is_used for name, is_used in log.methods.items()}
     return {f"{prefix}/{name}": value for name, value in found.items()}
 

@@ -1,6 +1,5 @@
 """Detects misconfiguration that only shows when workers train, and warns once of each."""
 
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -48,11 +47,9 @@ class Diagnostics:
         request: What the next header has in its field of that name.
         examined: The names of the parameters that no round averages, and that have changed.
         rescaled: The optimizer's settings whose change the log has named.
-        routine_level: The level of the lines that each optimizer with these settings would log.
     """
 
     def __init__(self) -> None:
-        self.routine_level = logging.INFO
         self.watched: int | None = None
         self.gradients = GradientSample()
         self.gradient_sketch = GradientSketch()

@@ -20,7 +20,7 @@ from consensus_opt.rounds.monitoring.risks import Risk, ends, may_fall_back
 from consensus_opt.rounds.monitoring.run_log import RunLog
 from consensus_opt.rounds.monitoring.stragglers import with_step_times
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord, Sink, tell
-from consensus_opt.rounds.monitoring.wording import LINK_REMEDY, is_link
+from consensus_opt.rounds.monitoring.wording import is_link, remedy_for
 from consensus_opt.rounds.parameters import Named
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming.meter import Measured
@@ -96,10 +96,10 @@ class Monitor:
         self.saves.are_workers_equal = not context.has_rounds
         self.log.change_method(context.job, state.clock)
 
-    def _add_to_log(self, record: RoundRecord, context: Context, x: Buckets) -> RoundRecord:
-        """Count a record of the parameters x, and return it as the log has completed it."""
+    def _publish(self, record: RoundRecord, context: Context, x: Buckets) -> None:
+        """Count a record of the parameters x, and pass it on as the log has completed it."""
         idle_seconds = context.timer.take_idle_seconds(x.device, record.wait_seconds)
-        return self.log.add(
+        record = self.log.add(
             record,
             context.job,
             idle_seconds,
@@ -107,6 +107,8 @@ class Monitor:
             are_averaged=context.diagnostics.are_averaged,
             is_by_time=context.timer.given is not None,
         )
+        for sink in self.sinks:
+            tell(sink, record)
 
     def after_update(self, context: Context, state: State) -> None:
         """Sample the gradients in every few steps: only now has an inner Horovod averaged them."""
@@ -132,9 +134,7 @@ class Monitor:
 
     def report_step(self, context: Context, state: State, record: RoundRecord) -> None:
         """Record a step of identical workers."""
-        record = self._add_to_log(record, context, context.participants(state.moved).x)
-        for sink in self.sinks:
-            tell(sink, record)
+        self._publish(record, context, context.participants(state.moved).x)
 
     def report(self, context: Context, state: State, flight: Flight) -> None:
         """Record the round that has led to ``state``."""
@@ -152,12 +152,10 @@ class Monitor:
         self._first = record if repeats(context, state) else None
         if self._first is not None:
             return
-        record = self._add_to_log(record, context, flight.write_back.parameters)
+        self._publish(record, context, flight.write_back.parameters)
         is_users_limit = context.method.auto is None and not _has_default_limit(context)
         if context.is_rank_0 and is_users_limit and state.steering.limited == _PATIENCE:
-            context.diagnostics.warn_once("limited", _above_target(context, record))
-        for sink in self.sinks:
-            tell(sink, record)
+            context.diagnostics.warn_once("limited", _above_target(record))
         is_due = state.rounds <= 4 or state.rounds % 32 == 0  # the check walks the whole model
         if is_due and self.checks_unaveraged:
             self._norms = unaveraged.check(context, self._norms)
@@ -193,19 +191,12 @@ def _together(first: RoundRecord, repeated: RoundRecord) -> RoundRecord:
     )
 
 
-def _above_target(context: Context, record: RoundRecord) -> str:
-    steering = context.method.steering
-    spell = context.spell
-    assert steering is not None
-    limits = [spell("max_bytes", steering.max_bytes)] if isinstance(steering.max_bytes, int) else []
-    limits.append(spell("max_exchanges", steering.max_exchanges))
-    remedy = "raise the limit" if steering.target is None else "raise the limit, or the target"
-    if is_link(record.limit):
-        limits, remedy = [f"the link's budget of {record.budget} bytes"], LINK_REMEDY
+def _above_target(record: RoundRecord) -> str:
+    budget = f" within the link's budget of {record.budget} bytes" if is_link(record.limit) else ""
     return (
         f"the consensus distance is {record.distance:.3g} at step {record.step}, and stays above "
-        f"its target of {record.target:.3g} within {' and '.join(limits)}. The model may end worse "
-        f"than DDP's; {remedy}"
+        f"its target of {record.target:.3g}{budget}. The model may end worse than DDP's; "
+        f"{remedy_for(record.limit)}"
     )
 
 

@@ -1,14 +1,14 @@
-"""The start line, the progress and the summary that rank 0 logs; they need no communication.
+"""The start line, the choices and the summary that rank 0 logs; they need no communication.
 
 The log takes plain values, so that it serves a DDP hook as well as an optimizer.
 """
 
 import logging
-import math
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import NamedTuple
 from weakref import WeakSet
@@ -18,10 +18,9 @@ from torch import Tensor
 from consensus_opt.backends import traffic
 from consensus_opt.log import LOG as LOG
 from consensus_opt.methods import Method
-from consensus_opt.rounds.monitoring import gradient_sample
+from consensus_opt.rounds.monitoring import gradient_sample, summary
 from consensus_opt.rounds.monitoring.job import JobDescription
 from consensus_opt.rounds.monitoring.stragglers import Stragglers
-from consensus_opt.rounds.monitoring.summary import Summary
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord
 from consensus_opt.rounds.monitoring.wording import announced, named, start_line
 
@@ -32,8 +31,6 @@ ADVICE = (
 _SPARSE_INTERVAL = 16
 _JUDGED_ROUNDS = 100
 """The summary judges the distance by this many rounds, because that of one round is noisy."""
-_FIRST_PROGRESS, _PROGRESS_INTERVAL = 60.0, 3600.0
-"""The seconds until the first line of progress. They double, up to the interval."""
 _NOT_STARTED = JobDescription(Method(), "", 0, 1, 1, None, False, None)
 _CAUSES = (
     "The usual causes are a checkpoint that only some ranks have loaded, a learning rate or "
@@ -78,11 +75,9 @@ class RunLog:
         # The job.
         self.start_note = ""  # what consensus-opt run adds to the start line
         self.is_muted = False
-        self.has_curves = False  # whether a trainer logs the figures
         self.bandwidth: float | None = None  # of a worker, in the latest probe of its link
         self._trainer = ""
         self._job = _NOT_STARTED
-        self._is_rank_0 = False
         self._is_resumed = False
         # Changes of its method.
         self.methods: dict[str, int] = {}  # 1 for the present one, and 0 for earlier ones
@@ -110,6 +105,7 @@ class RunLog:
         self.fetched_bytes = 0  # of the other workers' weights, for their mean
         self._link_bytes = 0  # all that the worker has sent up to the last step
         self._final_bytes = 0  # and since then
+        self._probe_bytes = 0  # the part of those that auto() has sent to measure the link
         self._ddp_bytes = 0
         self._ddp_step_bytes = 0
         self._sparse = 0  # of this process's sparse gradients
@@ -126,7 +122,6 @@ class RunLog:
         self._recorded_at = 0.0
         self._waited = 0.0
         self._computed = 0.0
-        self._next_progress = math.inf
 
     def start(
         self,
@@ -155,7 +150,6 @@ class RunLog:
         self._began = time.monotonic()
         self._started = time.time()
         self._recorded_at = self._began
-        self._next_progress = _FIRST_PROGRESS
         _LOGS.add(self)
         self._is_resumed = is_resumed
         self._follow(job)
@@ -163,6 +157,12 @@ class RunLog:
         sentences = [start_line(job), self.start_note, advice]
         if not self.is_muted:
             self._print(logging.INFO, " ".join(filter(None, sentences)))
+
+    def add_note(self, note: str) -> None:
+        """Add a sentence to the start line; once that has been printed, it is for debugging."""
+        self.start_note = f"{self.start_note} {note}".strip()
+        if self._began:
+            self._print(logging.DEBUG, note)
 
     def _follow(self, job: JobDescription) -> None:
         self._job = job
@@ -187,14 +187,25 @@ class RunLog:
             text = f"After step {clock}, training goes on with {self._new_method}{because}."
             self._print(logging.WARNING if because else logging.INFO, text)
 
-    def note_decision(self, line: str) -> None:
-        """Print a line of ``auto()``, which the next record gets too."""
-        self._print(logging.INFO, line)
-        self._decision = line
+    def note_decision(self, line: str, details: str = "", is_news: bool = True) -> None:
+        """Print a line of ``auto()``. The next record gets it too, with the details."""
+        self._print(logging.INFO if is_news else logging.DEBUG, line)
+        self._print(logging.DEBUG, details)
+        self._decision = f"{line} {details}".strip()
+
+    @contextmanager
+    def probing(self, job: JobDescription) -> Iterator[None]:
+        """Count what this block sends as a measurement of the link."""
+        self.set_rank(job)
+        self._final_bytes += self._take_traffic()
+        yield
+        sent = self._take_traffic()
+        self._probe_bytes += sent
+        self._link_bytes += sent
 
     def set_rank(self, job: JobDescription) -> None:
         """Decide whether this process prints."""
-        self._is_rank_0 = job.is_rank_0
+        self._job = job
 
     def read_check(self, find_difference: Callable[[], Difference | None]) -> None:
         """Read one of the ``unread_checks``, and warn if it is the first to find a difference."""
@@ -210,7 +221,6 @@ class RunLog:
         """Update the number of workers, and the bytes that DDP would send in a step."""
         n = job.workers
         self._job = job
-        self.set_rank(job)
         dense = dense_bytes - self._sparse_as_dense
         self._ddp_step_bytes = (n - 1) * (2 * dense + n * self._sparse) // (n * job.ranks_per_node)
 
@@ -223,7 +233,7 @@ class RunLog:
             self._sparse_as_dense = sum(p.nbytes for p in found)
 
     def count_step(self, clock: int) -> None:
-        """Count a step, its bytes and those that DDP would have sent; rarely, print the totals."""
+        """Count a step, its bytes and those that DDP would have sent."""
         self._steps += 1
         self._clock = clock
         self._last_step = time.monotonic()
@@ -232,10 +242,6 @@ class RunLog:
             self._gradient_bytes += self._ddp_step_bytes
         self._link_bytes += self._final_bytes + self._take_traffic()
         self._final_bytes = 0
-        seconds = self._last_step - self._began
-        if seconds >= self._next_progress and not (self.has_curves or self.is_muted):
-            self._next_progress = seconds + min(seconds, _PROGRESS_INTERVAL)
-            self._print_progress(logging.INFO)
 
     def _count_gradients(self, are_averaged: bool | None) -> int:
         """Return the bytes of averaged gradients since the last record, at DDP's size.
@@ -312,8 +318,8 @@ class RunLog:
         self._recorded_steps = self._steps
         without_waits = max(0.0, (record.seconds or 0.0) - (record.idle_seconds or 0.0))
         self._computed += steps * record.slowest_step if record.slowest_step else without_waits
-        if not is_by_time and (text := self._stragglers.add(record, steps)):
-            self._print(logging.WARNING, text)
+        if not is_by_time:
+            self._print(logging.WARNING, self._stragglers.add(record, steps))
 
     def _take_traffic(self) -> int:
         """Return the worker's bytes that no log has counted yet; stacked workers send none."""
@@ -330,7 +336,7 @@ class RunLog:
         found: dict[str, float | None] = {
             "rounds": self._rounds,
             "bytes_sent": self.bytes_sent + self._gradient_bytes,
-            "link_bytes": max(payload, self._link_bytes + self._final_bytes),
+            "link_bytes": max(payload + self._probe_bytes, self._link_bytes + self._final_bytes),
             "gradient_bytes": self._gradient_bytes or None,
             "ddp_bytes": self._ddp_bytes,
             "wait_share": min(1.0, self._waited / seconds) if seconds > 0 else 0.0,
@@ -363,7 +369,7 @@ class RunLog:
         """Remember an evaluation, and log the summary so far."""
         RunLog._mean_formed_at = time.monotonic()
         if self._steps:
-            self._print_progress(logging.DEBUG)
+            self._print_summary(logging.DEBUG, "is")
 
     def finish(self) -> None:
         """Print the final summary; warn if there was no round or no mean model."""
@@ -372,46 +378,38 @@ class RunLog:
         if self._steps == self._finished_at or self.is_muted:
             return
         self._finished_at = self._steps
-        self._print_summary()
+        self._print_summary(logging.INFO, "ended")
         has_crashed = hasattr(sys, "last_value") and not hasattr(sys, "ps1")
         if self._job.workers > 1 and not has_crashed:
-            for text in self._final_warnings():
-                self._print(logging.WARNING, text)
+            self._warn_at_end()
 
-    def _summary(self) -> Summary:
+    def _print_summary(self, level: int, verb: str) -> None:
         figures = self.figures()
-        bandwidth = self.bandwidth or (self._last and self._last.bandwidth) or None
+        method = self._job.method
+        is_auto = method.auto is not None
+        ddp_bytes = self._ddp_bytes * self._job.ranks_per_worker
         seconds = self._last_step - self._began
-        return Summary(
-            figures=figures,
-            steps=self._steps,
-            seconds=seconds + (self._final_bytes / bandwidth if bandwidth else 0.0),
-            computed=min(self._computed, seconds),
-            ddp_bytes=self._ddp_bytes * self._job.ranks_per_worker,
-            fetched_bytes=self.fetched_bytes,
-            bandwidth=bandwidth,
-            straggling=self._stragglers.cost,
-            over_target=self._over_target,
-            limit=None if self._measured is None else self._measured.limit,
-            is_auto=self._job.method.auto is not None,
-        )
-
-    def _print_progress(self, level: int) -> None:
-        summary = self._summary()
-        sentences = summary.time(), summary.link(), summary.measurement()
-        self._print(level, " ".join([f"Training is at step {self._clock}.", *sentences]).strip())
-
-    def _print_summary(self) -> None:
-        summary = self._summary()
-        ending = f"Training with {self._trainer} ended at step {self._clock}."
-        lines = (
-            f"{ending} Its method was {announced(self._job.method)}. {summary.measurement()}",
-            f"Time: {summary.time()}",
-            f"Link: {summary.link()}",
+        of_ddp = ""
+        if bandwidth := self.bandwidth or (self._last and self._last.bandwidth):
+            computed = min(self._computed, seconds)
+            of_ddp = summary.time_of_ddp(self._steps, computed, ddp_bytes, bandwidth)
+            seconds += self._final_bytes / bandwidth
+        waited = figures["wait_share"]
+        sent = summary.link(figures["link_bytes"], self._probe_bytes, ddp_bytes, self.fetched_bytes)
+        lines = [
+            f"Training with {self._trainer} {verb} at step {self._clock}. Its method was "
+            f"{announced(method)}. {summary.measurement(figures)}",
+            f"Time: {summary.time_taken(self._steps, seconds, waited)} {of_ddp}",
+            f"Link: {sent}",
             f"Model: {self._name_model()}",
-            f"Advice: {summary.advice()}",
-        )
-        self._print(logging.INFO, "\nconsensus_opt: ".join(map(str.strip, lines)))
+        ]
+        advice = summary.advice_on_time(seconds, waited, self._stragglers.cost, is_auto)
+        if not is_auto:  # accuracy matters more than time
+            limit = None if self._measured is None else self._measured.limit
+            advice = summary.advice_on_distance(self._over_target, limit) or advice
+        if advice:
+            lines.append(f"Advice: {advice}")
+        self._print(level, "\nconsensus_opt: ".join(map(str.strip, lines)))
 
     def _name_model(self) -> str:
         if self._difference is not None:
@@ -424,22 +422,22 @@ class RunLog:
             return "The workers' mean was formed; what was saved without it is one worker's model."
         return "The workers' models differ, and what was saved is one of them."
 
-    def _final_warnings(self) -> list[str]:
-        texts = []
+    def _warn_at_end(self) -> None:
         if self._last is None and not self._is_resumed:
-            texts.append(
+            self._print(
+                logging.WARNING,
                 f"no round came in {self._steps} steps, so each worker trained alone; choose a "
-                "shorter period"
+                "shorter period",
             )
         if self.missing_mean is not None:
-            texts += filter(None, [self.missing_mean()])
+            self._print(logging.WARNING, self.missing_mean())
         elif not (self.has_formed_mean or self.are_workers_equal):
-            texts.append(
+            self._print(
+                logging.WARNING,
                 "the mean model was never formed, so what this run evaluated or saved is one "
-                f"worker's model; {self.mean_advice}"
+                f"worker's model; {self.mean_advice}",
             )
-        return texts
 
     def _print(self, level: int, text: str) -> None:
-        if self._is_rank_0:
+        if text and self._job.is_rank_0:
             LOG.log(level, "consensus_opt: %s", text)

@@ -1,11 +1,17 @@
-"""The five lines of the summary, as pure functions of a run's totals."""
+"""The sentences of the summary, as pure functions of a run's totals."""
 
 from collections.abc import Sequence
 from statistics import median
-from typing import NamedTuple
 
 from consensus_opt.advice import advice
-from consensus_opt.rounds.monitoring.wording import LINK_REMEDY, remedy_for, size_of
+from consensus_opt.rounds.monitoring.wording import (
+    LINK_REMEDY,
+    counted,
+    duration,
+    remedy_for,
+    size_of,
+    speed,
+)
 
 _HEALTHY = 2.5
 """A multiple of the target. Control itself allows up to ``BLOCKING_TARGET ** 2``, or 2.25."""
@@ -17,90 +23,63 @@ _MUCH, _LONG_ENOUGH = 0.25, 10.0
 """Waiting for this share of the time gets advice, in a run of at least these seconds."""
 
 
-class Summary(NamedTuple):
-    """The totals of one worker.
+def measurement(figures: dict[str, float]) -> str:
+    """Return a sentence on what the method has measured last, if anything."""
+    if "radius" in figures:
+        target = figures["target_radius"]
+        return f"The workers' radius was {figures['radius']:.3g}, and its target {target:.3g}."
+    if "distance" in figures:
+        against = f", and its target {figures['target']:.3g}" if "target" in figures else ""
+        return f"The consensus distance was {figures['distance']:.3g}{against}."
+    if "quantization_error" in figures:
+        return f"The quantization error was {figures['quantization_error']:.1%}."
+    return ""
 
-    Attributes:
-        figures: What ``ConsensusOptimizer.summary`` returns.
-        steps: The number of its steps.
-        seconds: How long they took.
-        computed: The part of that in which the slowest worker computed, as it would under DDP.
-        ddp_bytes: What the worker would have sent under DDP.
-        fetched_bytes: What it has received for the workers' mean.
-        bandwidth: The bytes per second that it can send, if they were measured.
-        straggling: The seconds that slow workers have cost.
-        over_target: The distance divided by its target, in the latest rounds.
-        limit: The argument that kept control from sending more when the distance was measured.
-        is_auto: Whether ``auto()`` chooses the method.
+
+def time_taken(steps: int, seconds: float, wait_share: float) -> str:
+    """Say how long the steps took."""
+    took = f"{counted(steps, 'step')} took {duration(seconds)}"
+    return f"{took}, of which {wait_share:.0%} was waiting."
+
+
+def time_of_ddp(steps: int, computed: float, ddp_bytes: int, bandwidth: float) -> str:
+    """Estimate it from the seconds of computation, if all messages overlap the backward pass."""
+    seconds = max(computed, _FORWARD * computed + ddp_bytes / bandwidth)
+    link = f" of {speed(bandwidth)}" if ddp_bytes >= _LEAST_PROBED * steps else ""
+    return f"Plain DDP would take about {duration(seconds)} on this link{link}."
+
+
+def link(sent: float, of_probes: int, ddp_bytes: int, fetched: int) -> str:
+    """Compare all bytes that have left the worker with those of DDP.
+
+    A probe fills the link for a moment, so its bytes grow with the link and not with the model.
+    They stand apart, or they would be most of what a small job on a fast link sends.
     """
+    text = f"This worker sent {size_of(sent)} in all"
+    if ddp_bytes:
+        rest = f": {size_of(of_probes)} to measure the link, and otherwise" if of_probes else ","
+        text += f"{rest} {(sent - of_probes) / ddp_bytes:.1%} of DDP's {size_of(ddp_bytes)}"
+    return (
+        f"{text}. It fetched {size_of(fetched)} for the workers' mean." if fetched else f"{text}."
+    )
 
-    figures: dict[str, float]
-    steps: int
-    seconds: float
-    computed: float
-    ddp_bytes: int
-    fetched_bytes: int
-    bandwidth: float | None
-    straggling: float
-    over_target: Sequence[float]
-    limit: str | None
-    is_auto: bool
 
-    def measurement(self) -> str:
-        """Return a sentence on what the method has measured last, if anything."""
-        found = self.figures
-        if "radius" in found:
-            target = found["target_radius"]
-            return f"The workers' radius was {found['radius']:.3g}, and its target {target:.3g}."
-        if "distance" in found:
-            against = f", and its target {found['target']:.3g}" if "target" in found else ""
-            return f"The consensus distance was {found['distance']:.3g}{against}."
-        if "quantization_error" in found:
-            return f"The quantization error was {found['quantization_error']:.1%}."
+def advice_on_distance(over_target: Sequence[float], limit: str | None) -> str:
+    """Judge the distances of some rounds, divided by their targets; a record names the limit."""
+    if (ratio := median(over_target or [0.0])) <= _HEALTHY:
         return ""
-
-    def time(self) -> str:
-        """Compare the time with that of DDP, if all its messages overlap the backward pass."""
-        text = (
-            f"{self.steps:,} step{'s' * (self.steps != 1)} took {_duration(self.seconds)}, of "
-            f"which {self.figures['wait_share']:.0%} was waiting."
-        )
-        if self.bandwidth is None:
-            return f"{text} There is no estimate for plain DDP, because no link was measured."
-        ddp = max(self.computed, _FORWARD * self.computed + self.ddp_bytes / self.bandwidth)
-        is_telling = self.ddp_bytes >= _LEAST_PROBED * self.steps
-        speed = f" of {_number(8 * self.bandwidth / 1e6)} Mbit/s" * is_telling
-        return f"{text} Plain DDP would take about {_duration(ddp)} on this link{speed}."
-
-    def link(self) -> str:
-        """Compare all bytes that have left the worker with those of DDP."""
-        sent, ddp = self.figures["link_bytes"], self.ddp_bytes
-        share = f", {sent / ddp:.1%} of DDP's {size_of(ddp)}" if ddp else ""
-        fetched = f" It fetched {size_of(self.fetched_bytes)} for the workers' mean."
-        return (
-            f"This worker sent {size_of(sent)} in all{share}.{fetched * bool(self.fetched_bytes)}"
-        )
-
-    def advice(self) -> str:
-        """Return the one change that matters most: accuracy comes first, and then time."""
-        ratio = median(self.over_target or [0.0])
-        if ratio > _HEALTHY and not self.is_auto:
-            return (
-                f"The distance stayed at {ratio:.2g} times its target, so the model may end worse "
-                f"than DDP's; {remedy_for(self.limit)}."
-            )
-        if self.straggling:
-            cost = _duration(min(self.straggling, self.seconds))
-            return f"Speed up or replace the slow machine, which has cost up to {cost}."
-        if self.figures["wait_share"] < _MUCH or self.seconds < _LONG_ENOUGH:
-            return "None."
-        to_auto = f"{advice('auto()', '--method auto')} fits the method to it"
-        return f"The link holds the job up; {LINK_REMEDY if self.is_auto else to_auto}."
+    return (
+        f"The distance stayed at {ratio:.2g} times its target, so the model may end worse "
+        f"than DDP's; {remedy_for(limit)}."
+    )
 
 
-def _duration(seconds: float) -> str:
-    return f"{_number(seconds)} s" if seconds < 3600 else f"{_number(seconds / 3600)} h"
-
-
-def _number(value: float) -> str:
-    return f"{value:.3g}" if value < 100 else f"{value:,.0f}"
+def advice_on_time(seconds: float, wait_share: float, straggling: float, is_auto: bool) -> str:
+    """Blame a slow machine, which has cost ``straggling`` seconds, or else a slow link."""
+    if straggling:
+        cost = duration(min(straggling, seconds))
+        return f"Speed up or replace the slow machine, which has cost up to {cost}."
+    if wait_share < _MUCH or seconds < _LONG_ENOUGH:
+        return ""
+    to_auto = f"{advice('auto()', '--method auto')} fits the method to it"
+    return f"The link holds the job up; {LINK_REMEDY if is_auto else to_auto}."

@@ -25,23 +25,38 @@ def remedy_for(limit: str | None) -> str:
 
 def start_line(job: JobDescription) -> str:
     """Return the sentences that announce a method."""
-    ranks = _counted(job.ranks_per_worker, "rank")
+    ranks = counted(job.ranks_per_worker, "rank")
     text = (
-        f"Training starts on {_counted(job.workers, 'worker')} of {ranks} "
+        f"Training starts on {counted(job.workers, 'worker')} of {ranks} "
         f"(backend {job.backend}) with {announced(job.method)}."
     )
-    if job.method.gradient_bits and job.workers > 1:
+    if job.method.gradient_bits and job.method.auto is None and job.workers > 1:
         text += f" The workers send their gradients in {job.method.gradient_bits} bits."
     return text
 
 
-def _counted(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+def counted(number: float, noun: str) -> str:
+    """Return "1 round" or "1,200 rounds"."""
+    return f"{number:,.0f} {noun}{'s' * bool(number != 1)}"
 
 
 def size_of(number: float) -> str:
     """Return a number of bytes with its unit."""
     return Quantity(number, "B").render(prec=2)
+
+
+def duration(seconds: float) -> str:
+    """Return a time in seconds, or in hours if it is long."""
+    return f"{_number(seconds)} s" if seconds < 3600 else f"{_number(seconds / 3600)} h"
+
+
+def speed(bandwidth: float) -> str:
+    """Return so many bytes per second in Mbit/s."""
+    return f"{_number(8 * bandwidth / 1e6)} Mbit/s"
+
+
+def _number(value: float) -> str:
+    return f"{value:.3g}" if value < 100 else f"{value:,.0f}"
 
 
 def named(method: Method) -> str:

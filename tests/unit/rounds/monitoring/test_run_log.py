@@ -4,7 +4,6 @@ import gc
 import logging
 import re
 from functools import partial
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -23,8 +22,6 @@ from consensus_opt import (
     streaming,
 )
 from consensus_opt.methods import recipes
-from consensus_opt.rounds.monitoring import run_log
-from consensus_opt.rounds.monitoring.curves import latest_curves
 from tests.support.noise import ADAM, SGD, Run
 from tests.support.problems import random_rows, stacked
 
@@ -84,31 +81,13 @@ def test_a_resumed_run_says_since_when_it_counts(caplog: pytest.LogCaptureFixtur
     assert "sent 24 kB in all, 25.0% of DDP's 96 kB." in caplog.text
 
 
-def test_the_summary_is_five_lines(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_summary_of_a_healthy_run_is_four_lines(caplog: pytest.LogCaptureFixture) -> None:
     trained(local_sgd(4), 8).log_summary()
-    method, time, link, model, advice = caplog.messages[-1].splitlines()
+    method, time, link, model = caplog.messages[-1].splitlines()
     assert method.endswith("ended at step 8. Its method was local_sgd(period=4).")
     assert time.startswith("consensus_opt: Time: 8 steps took ")
     assert link == "consensus_opt: Link: This worker sent 48 kB in all, 25.0% of DDP's 192 kB."
     assert model.startswith("consensus_opt: Model: All workers ended with the same model")
-    assert advice == "consensus_opt: Advice: None."
-
-
-@pytest.mark.parametrize("has_curves", [False, True])
-def test_progress_is_printed_ever_more_rarely_unless_a_trainer_logs_the_curves(
-    has_curves: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    clock = SimpleNamespace(time=lambda: 0.0, monotonic=lambda: 1 + 60 * max(1, optimizer.clock))
-    optimizer = trained(local_sgd(4), 0)
-    monkeypatch.setattr(run_log, "time", clock)
-    monkeypatch.setattr(run_log, "_LOGS", set())
-    optimizer.step()
-    if has_curves:
-        assert latest_curves()["consensus/method/local_sgd"] == 1
-    for _ in range(199):
-        optimizer.step()
-    steps = [int(each) for each in re.findall(r"Training is at step (\d+)\. ", caplog.text)]
-    assert steps == ([] if has_curves else [2, 3, 5, 9, 17, 33, 65, 125, 185])
 
 
 @pytest.mark.parametrize(
@@ -214,7 +193,7 @@ def test_lines_are_visible_by_default_and_one_line_silences_them(
     with monkeypatch.context() as script:
         script.setattr(logging.root, "handlers", [])  # those of pytest
         trained(local_sgd(4), 4).log_summary()
-        assert len(capsys.readouterr().err.splitlines()) == 1 + 5
+        assert len(capsys.readouterr().err.splitlines()) == 1 + 4
         logging.getLogger("consensus_opt").setLevel("WARNING")
         trained(local_sgd(4), 4).log_summary()
         assert capsys.readouterr().err == ""
@@ -250,21 +229,21 @@ def test_healthy_endings_get_no_warning(caplog: pytest.LogCaptureFixture) -> Non
 @pytest.mark.parametrize(
     ("method", "verdict"),
     [
-        (controlled_streaming(), "None"),
+        (controlled_streaming(), None),
         (
             controlled_streaming(tolerance=0.02, max_exchanges=1),
             "The distance stayed.*limit max_exchanges=1",
         ),
-        (streaming(), "None"),
+        (streaming(), None),
     ],
     ids=["healthy", "limited", "no target"],
 )
 @pytest.mark.filterwarnings("ignore:the consensus distance")
 def test_the_summary_judges_the_distance(
-    method: Method, verdict: str, caplog: pytest.LogCaptureFixture
+    method: Method, verdict: str | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     trained(method, 30).log_summary()
-    assert re.search(f"Advice: {verdict}", caplog.text)
+    assert re.search(f"Advice: {verdict}", caplog.text) if verdict else "Advice" not in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -279,18 +258,20 @@ def test_the_summary_judges_the_distance(
     ],
     ids=["SGD", "Adam", "AdamW"],
 )
-def test_the_log_names_only_what_was_rescaled(
+def test_the_debug_log_names_only_what_was_rescaled(
     inner: Any, expected: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("DEBUG", "consensus_opt")
     Run(streaming(), 4, inner).train(3).optimizer.log_summary()
     said = [line for line in caplog.messages if "escal" in line]
     assert len(said) == len(expected)
     assert all(part in line for part, line in zip(expected, said, strict=True))
 
 
-def test_the_log_names_the_step_in_which_the_rate_first_rises(
+def test_the_debug_log_names_the_step_in_which_the_rate_first_rises(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
+    caplog.set_level("DEBUG", "consensus_opt")
     run = Run(streaming(), 4, ADAM).train(2)
     for lr in 0.008, 0.001:
         run.optimizer.param_groups[0]["lr"] = lr
@@ -303,6 +284,7 @@ def test_the_log_names_the_step_in_which_the_rate_first_rises(
 def test_only_the_first_change_says_how_to_turn_rescaling_off(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
+    caplog.set_level("DEBUG", "consensus_opt")
     run = Run(streaming(), 4, partial(torch.optim.AdamW, lr=0.01)).train(2)
     run.optimizer.param_groups[0]["lr"] = 0.008
     run.train(1)

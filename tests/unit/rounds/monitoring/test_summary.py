@@ -1,49 +1,45 @@
 """The sentences of the summary, the warning of a slow machine, and the count of a link's bytes."""
 
 from dataclasses import replace
-from typing import Any
+from functools import partial
 
 import pytest
 import torch
 
 from consensus_opt.backends import traffic
+from consensus_opt.rounds.monitoring import summary
 from consensus_opt.rounds.monitoring.stragglers import Stragglers, with_step_times
-from consensus_opt.rounds.monitoring.summary import Summary
 from tests.unit.cli.report.records import by_formula
 
 (RECORD,) = by_formula([1])
 
 
-def summary(wait_share: float = 0.0, **changes: Any) -> Summary:
-    figures = {"wait_share": wait_share, "link_bytes": 5e7}
-    return Summary(figures, 100, 40.0, 30.0, 10**9, 0, 12.5e6, 0.0, [], None, False)._replace(
-        **changes
-    )
-
-
 def test_ddp_takes_its_forward_passes_and_its_messages_or_else_its_computation() -> None:
-    assert summary(0.25).time() == (
-        "100 steps took 40 s, of which 25% was waiting. "
-        "Plain DDP would take about 90 s on this link of 100 Mbit/s."
+    assert summary.time_taken(100, 40.0, 0.25) == "100 steps took 40 s, of which 25% was waiting."
+    slow, fast = (summary.time_of_ddp(100, 30.0, 10**9, each) for each in (12.5e6, 1.25e9))
+    assert slow == "Plain DDP would take about 90 s on this link of 100 Mbit/s."
+    assert "about 30 s on this link of 10,000 Mbit/s" in fast
+
+
+def test_the_bytes_of_probes_are_no_part_of_the_share() -> None:
+    assert summary.link(5e7, 0, 10**9, 0) == "This worker sent 50 MB in all, 5.0% of DDP's 1 GB."
+    assert summary.link(3e8, 25 * 10**7, 10**9, 0) == (
+        "This worker sent 300 MB in all: 250 MB to measure the link, and otherwise 5.0% of DDP's "
+        "1 GB."
     )
-    assert "about 30 s on this link of 10,000 Mbit/s" in summary(bandwidth=1.25e9).time()
-    assert "no estimate" in summary(bandwidth=None).time()
-    assert summary().link() == "This worker sent 50 MB in all, 5.0% of DDP's 1 GB."
 
 
-@pytest.mark.parametrize(
-    ("changes", "advice"),
-    [
-        ({}, "None."),
-        ({"wait_share": 0.5}, "auto() fits the method"),
-        ({"wait_share": 0.5, "seconds": 2.0}, "None."),
-        ({"wait_share": 0.5, "is_auto": True}, "larger batches"),
-        ({"wait_share": 0.5, "straggling": 20.0}, "slow machine, which has cost up to 20 s"),
-        ({"straggling": 20.0, "over_target": [3.0], "limit": "max_bytes=9"}, "limit max_bytes=9"),
-    ],
-)
-def test_the_advice_is_the_one_that_matters_most(changes: dict[str, Any], advice: str) -> None:
-    assert advice in summary(**changes).advice()
+def test_only_a_long_run_that_waits_much_gets_advice_on_its_time() -> None:
+    advice = partial(summary.advice_on_time, straggling=0.0, is_auto=False)
+    assert advice(40.0, 0.0) == advice(2.0, 0.5) == ""
+    assert "auto() fits the method" in advice(40.0, 0.5)
+    assert "larger batches" in advice(40.0, 0.5, is_auto=True)
+    assert "slow machine, which has cost up to 20 s" in advice(40.0, 0.5, straggling=20.0)
+
+
+def test_a_distance_far_above_its_target_gets_advice() -> None:
+    assert summary.advice_on_distance([2.4], "max_bytes=9") == ""
+    assert "limit max_bytes=9" in summary.advice_on_distance([3.0], "max_bytes=9")
 
 
 def warnings_of(rounds: list[dict[int, float]], ranks: int = 1) -> list[str]:
