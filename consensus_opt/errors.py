@@ -16,19 +16,21 @@ class EndOfDataError(RuntimeError):
     """Another worker has run out of data, and all stop: see ``ConsensusOptimizer.join``."""
 
 
-class RankMismatchError(RuntimeError):
+class _RanksError(RuntimeError):
+    def __init__(self, message: str, ranks: tuple[int, ...] = ()) -> None:
+        super().__init__(message)
+        self.ranks = ranks
+
+
+class RankMismatchError(_RanksError):
     """Ranks have different parameters, methods or clocks, or are in different calls.
 
     Attributes:
         ranks: The workers that differ from the majority, as far as they are known.
     """
 
-    def __init__(self, *args: object, ranks: tuple[int, ...] = ()) -> None:
-        super().__init__(*args)
-        self.ranks = ranks
 
-
-class PeerError(RuntimeError):
+class PeerError(_RanksError):
     """A peer died, or did not answer within the timeout.
 
     Attributes:
@@ -36,21 +38,13 @@ class PeerError(RuntimeError):
             transport's group; the message has the ranks of the job.
     """
 
-    def __init__(self, message: str, ranks: tuple[int, ...] = ()) -> None:
-        super().__init__(message)
-        self.ranks = ranks
 
-
-class NotFiniteError(RuntimeError):
+class NotFiniteError(_RanksError):
     """A worker's parameters hold NaN or infinity; no other worker has applied them.
 
     Attributes:
         ranks: The workers whose parameters are not finite.
     """
-
-    def __init__(self, message: str, ranks: tuple[int, ...] = ()) -> None:
-        super().__init__(message)
-        self.ranks = ranks
 
 
 def integer(value: object, name: str, example: str = "", minimum: int = 1) -> int:

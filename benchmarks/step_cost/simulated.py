@@ -111,7 +111,7 @@ class Job(Cluster):
     def ours(self, optimizer: Any, link: cluster.Cluster, host: Sequence[float]) -> float:
         """Return the seconds of this optimizer's steps behind a link."""
         across, speed = optimizer.transport.across, link.bandwidth / 8
-        if link.uses_nccl:
+        if link.backend == "nccl":
             self.set_speed(across, speed, link.latency)
             time_host_messages(self.gpu, across, link.host_message)
         else:
@@ -127,7 +127,7 @@ class Job(Cluster):
         """
         *of_bucket, of_step = host
         starting, sending, receiving, finishing = (partial(self._after, s) for s in of_bucket)
-        transport, speed = self._transport(link.uses_nccl), link.bandwidth / 8
+        transport, speed = self._transport(link.backend == "nccl"), link.bandwidth / 8
         self.set_speed(transport.across, speed, link.latency)
         time_host_messages(self.gpu, transport.across, link.host_message, speed)
         total = sum(p.numel() for p in self.parameters)
@@ -147,7 +147,9 @@ class Job(Cluster):
 
         def passes() -> None:
             self._passes(buckets, start, finishing(_finish))
-            self.gpu.pause(of_step + link.host_message * (not link.uses_nccl))  # ranks negotiate
+            self.gpu.pause(
+                of_step + link.host_message * (link.backend != "nccl")
+            )  # ranks negotiate
 
         self.gpu.python_seconds = 0.0
         with patch.object(Stages, "start", staged):
@@ -177,7 +179,7 @@ def simulate(_: int, model: Model, links: Sequence[cluster.Cluster], host: HostT
     nodes = links[0].nodes
     job = Job(model, nodes)
     levels = model.levels(nodes)
-    ways = dict.fromkeys(link.uses_nccl for link in links)
+    ways = dict.fromkeys(link.backend == "nccl" for link in links)
     optimizers = {(level, way): job.wrap(levels[level], way) for level in levels for way in ways}
     runs = []
     for link in links:
@@ -185,7 +187,7 @@ def simulate(_: int, model: Model, links: Sequence[cluster.Cluster], host: HostT
         if link.has_fp16:
             seconds["fp16"] = job.all_reduce(link, 2)
         for level in levels:
-            seconds[level] = job.ours(optimizers[level, link.uses_nccl], link, host[level])
+            seconds[level] = job.ours(optimizers[level, link.backend == "nccl"], link, host[level])
         seconds["quantized"] = job.quantized(link, host["quantized"])
         run = {"link": vars(link), "host": host}
         runs.append(run | {key: round(each, 5) for key, each in seconds.items()})

@@ -72,12 +72,6 @@ class Report(NamedTuple):
         return Seen(int(self.steps), known, self.elapsed, self.sent, bool(self.is_examining))
 
 
-def wait_for(device: torch.device) -> None:
-    """Let a GPU finish the steps so far, so that their times can be read. It is not collective."""
-    if device.type == "cuda":
-        torch.cuda.current_stream(device).synchronize()
-
-
 def largest(context: Context, values: Sequence[float]) -> list[float]:
     """Return the largest value of all ranks for each of these."""
     found = list(values)

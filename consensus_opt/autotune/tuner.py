@@ -219,7 +219,8 @@ class Tuner:
         members = self._members
         active = members.active
         device = _parameters(keeper).device
-        survey.wait_for(device)
+        if device.type == "cuda":  # the times of its steps can be read only once they have ended
+            torch.cuda.current_stream(device).synchronize()
         members.window.add(members.stopwatch.take())
         members.stopwatch.running = None  # no step includes a survey
         timing = members.window.timing()

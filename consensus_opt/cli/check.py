@@ -7,13 +7,13 @@ from typing import NamedTuple
 
 import torch
 
-from consensus_opt import __version__
 from consensus_opt.backends import launch_order
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.stores import machine
 from consensus_opt.cli import tcp
 from consensus_opt.cli.link import PAUSE, Link, measure
 from consensus_opt.transports.raise_on_all_ranks import gather_json, gather_numbers
+from consensus_opt.verify.job import software
 from consensus_opt.verify.meeting import Rendezvous, find_launch
 
 _MEASURING = 120.0
@@ -33,15 +33,11 @@ class Rank(NamedTuple):
 
 
 class Findings(NamedTuple):
-    """The ranks of each node, and the link if there are several nodes.
-
-    ``inside`` is the backend that has connected the ranks of a node; empty if each has one rank.
-    """
+    """The ranks of each node, and the link if there are several nodes."""
 
     backend: str
     nodes: list[list[Rank]]
     link: Link | None
-    inside: str = ""
 
     def describe(self) -> str:
         """Return a line for each node, for the link and for each fault; then what to set."""
@@ -50,8 +46,6 @@ class Findings(NamedTuple):
             gpus = len({each.gpu for each in ranks} - {""})
             numbers = [each.rank for each in ranks]
             lines += [f"  {ranks[0].host}: ranks {numbers}, GPUs: {gpus}, {ranks[0].versions}"]
-        if self.inside:
-            lines += [f"Inside a node: an all-reduce over {self.inside} works."]
         advice = ""
         if self.link is not None:
             lines += [self.link.describe()]
@@ -97,32 +91,23 @@ def examine(engine: str, timeout: float, pause: float = PAUSE) -> Findings | Non
     transport = rendezvous.connect()
     with rendezvous.stage("exchange tensors", rendezvous.advice):
         nodes = _nodes(transport)
-    numbers = [[each.rank for each in ranks] for ranks in nodes]
-    gpus = {each.gpu for ranks in nodes for each in ranks} - {""}
-    device = "cuda" if len(gpus) == here.size else "cpu"  # NCCL refuses a shared GPU
-    inside = rendezvous.try_nodes(transport, numbers, device) if len(nodes) < here.size else ""
-    with rendezvous.stage("exchange tensors", rendezvous.advice):
+        gpus = {each.gpu for ranks in nodes for each in ranks} - {""}
+        device = "cuda" if len(gpus) == here.size else "cpu"  # NCCL refuses a shared GPU
         transport.mean(torch.ones(here.size, device=device))  # NCCL connects in its first call
+    numbers = [[each.rank for each in ranks] for ranks in nodes]
     with rendezvous.stage("measure the link", rendezvous.advice, _MEASURING):
         link = measure(transport, numbers, device, pause) if len(nodes) > 1 else None
         gather_numbers(transport, [0])  # a barrier
         rendezvous.close()
-    return Findings(transport.backend, nodes, link, inside) if here.rank == 0 else None
+    return Findings(transport.backend, nodes, link) if here.rank == 0 else None
 
 
 def _nodes(transport: BackendTransport) -> list[list[Rank]]:
     gpu = torch.cuda.get_device_properties("cuda").uuid if torch.cuda.is_available() else ""
     found = launch_order.installed_versions() if gpu else launch_order.Versions()
-    named = {
-        "torch": torch.__version__,
-        "NCCL": found.nccl,
-        "CUDA": found.cuda,
-        "consensus-opt": __version__,
-    }
-    versions = ", ".join(f"{name} {version}" for name, version in named.items() if version)
     host = socket.gethostname()
     fault = launch_order.fault_of(launch_order.is_ordered(), found)
-    own = Rank(transport.rank, host, machine(), str(gpu), versions, fault, tcp.settings())
+    own = Rank(transport.rank, host, machine(), str(gpu), software(), fault, tcp.settings())
     nodes: dict[str, list[Rank]] = {}
     for each in map(Rank._make, gather_json(transport, own)):
         nodes.setdefault(each.node, []).append(each)

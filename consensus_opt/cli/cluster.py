@@ -21,10 +21,7 @@ class Cluster:
     Under every engine a node is one worker. What happens inside it is part of a step on one node.
 
     Attributes:
-        is_sharded: Whether the ranks of a node shard the model, as with FSDP or ZeRO.
         through_horovod: Whether Horovod's own transport carries the rounds, in place of gloo.
-        is_elastic: Whether nodes may join and leave during the training.
-        on_cpus: Whether the ranks train on CPUs.
     """
 
     nodes: int
@@ -32,29 +29,14 @@ class Cluster:
     bandwidth: float
     latency: float
     engine: str = "torch"
-    is_sharded: bool = False
     through_horovod: bool = False
-    is_elastic: bool = False
-    on_cpus: bool = False
 
     @property
     def backend(self) -> str:
         """What carries one-bit rounds: "nccl", or through host memory "gloo", "horovod", "mpi"."""
         if self.engine == "mpi" or self.through_horovod:
             return self.engine
-        has_shards = self.is_sharded and self.gpus > 1
-        needs_gloo = self.on_cpus or self.engine == "horovod" or (has_shards and self.nodes > 2)
-        return "gloo" if needs_gloo else "nccl"
-
-    @property
-    def uses_nccl(self) -> bool:
-        """Whether rounds go over NCCL."""
-        return self.backend == "nccl"
-
-    @property
-    def baseline_name(self) -> str:
-        """What the user runs today."""
-        return "HSDP" if self.is_sharded and self.engine == "torch" else BASELINES[self.engine]
+        return "gloo" if self.engine == "horovod" else "nccl"
 
     @property
     def has_fp16(self) -> bool:

@@ -57,7 +57,7 @@ _PREFIX = "consensus-opt found "
 
 
 class Status(NamedTuple):
-    """The status of a backend: it "works", is "missing", or is installed and "broken"."""
+    """The status of a backend: it "works", is "missing" or "optional", or is there and "broken"."""
 
     package: str
     state: str
@@ -65,12 +65,7 @@ class Status(NamedTuple):
 
     def describe(self) -> str:
         """Return its line of the command's output."""
-        state = self.state
-        details = self.details
-        if state == "missing" and self.package in BACKENDS.keys() - {"torch"}:
-            state = "optional"
-            details = f"not installed; only if your job uses it: {details}"
-        return f"{self.package:<11} {state:<8} {details}"
+        return f"{self.package:<11} {self.state:<8} {self.details}"
 
 
 def examine(timeout: float = 60.0) -> Iterator[Status]:
@@ -79,16 +74,20 @@ def examine(timeout: float = 60.0) -> Iterator[Status]:
         try:
             installed = version(package)
         except PackageNotFoundError:
-            yield Status(package, "missing", remedy)
+            yield Status(package, "optional", f"not installed; only if your job uses it: {remedy}")
             continue
         works, details = run(f"{load}\nfound = {built}", timeout)
         if works:
             yield Status(package, "works", f"{installed}, {details}")
         else:
             yield Status(package, "broken", f"{details}; reinstall it: {remedy}")
+    yield cpu_kernels(timeout)
+    built = os.environ.get("TORCH_EXTENSIONS_DIR", "~/.cache/torch_extensions")
+    for lock in sorted(Path(built).expanduser().glob("**/lock")):  # a killed compiler leaves one
+        yield Status("lock", "found", f"DeepSpeed may hang; unless a compiler runs now: rm {lock}")
 
 
-def cpu_kernels(timeout: float = 60.0) -> Status:
+def cpu_kernels(timeout: float) -> Status:
     """Tell whether the codecs use their kernels on this CPU; they may also be turned "off"."""
     name = "cpu-kernels"
     plain = "the codecs use plain operations"
@@ -100,12 +99,6 @@ def cpu_kernels(timeout: float = 60.0) -> Status:
     if details == "False":
         return Status(name, "off", f"{plain}; unset CONSENSUS_OPT_KERNELS")
     return Status(name, "works", "the codecs use them; CONSENSUS_OPT_KERNELS=0 turns them off")
-
-
-def locks() -> list[Path]:
-    """Return lock files that a killed compiler left behind; DeepSpeed waits for them forever."""
-    built = os.environ.get("TORCH_EXTENSIONS_DIR", "~/.cache/torch_extensions")
-    return sorted(Path(built).expanduser().glob("**/lock"))
 
 
 def run(code: str, timeout: float) -> tuple[bool, str]:

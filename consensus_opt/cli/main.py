@@ -4,15 +4,13 @@ A usage error is reported in one line, with exit status 2.
 """
 
 from collections.abc import Sequence
-from itertools import chain
 
 import click
 
 from consensus_opt import __version__
 from consensus_opt.cli import doctor, units
-from consensus_opt.cli.cluster_commands import show_check, show_plan
+from consensus_opt.cli.cluster_commands import show_check, show_plan, verify
 from consensus_opt.cli.report.command import show_report
-from consensus_opt.cli.verify import verify
 from consensus_opt.prefix.command import run
 
 
@@ -24,14 +22,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 130
     except click.UsageError as error:
         path = error.ctx.command_path if error.ctx else "consensus-opt"
-        message = f"{error.format_message()} Write {path} --help for what is allowed."
+        message = f"{error.format_message().rstrip('.')}. Write {path} --help for what is allowed."
     except (ValueError, TypeError) as error:
         message = str(error)
     click.echo(f"consensus-opt: {' '.join(message.split())}", err=True)
     return 2
 
 
-@click.group(commands=[run, show_check, show_plan, show_report, verify], no_args_is_help=False)
+@click.group(
+    commands=[run, show_check, show_plan, show_report, verify],
+    no_args_is_help=False,
+    context_settings={"show_default": True},
+)
 @click.version_option(__version__, message="consensus-opt %(version)s")
 @click.option("--local_rank", hidden=True, expose_value=False)  # the deepspeed launcher adds it
 def command() -> None:
@@ -46,8 +48,8 @@ def command() -> None:
 
 @command.command("store", short_help="Serve the rendezvous store of an elastic job.")
 @click.argument("address", default="127.0.0.1:29511")
-@click.option("--nodes", type=click.IntRange(1), default=1, help="Nodes to wait for.  [default: 1]")
-@units.option("--silence", units.duration, default="5s", help="Heartbeat timeout of a node.")
+@click.option("--nodes", type=click.IntRange(1), default=1, help="Nodes to wait for.")
+@click.option("--silence", type=units.duration, default="5s", help="Heartbeat timeout of a node.")
 def serve_store(address: str, nodes: int, silence: float) -> None:
     """Serve the rendezvous store for the nodes of one elastic job.
 
@@ -66,17 +68,14 @@ def serve_store(address: str, nodes: int, silence: float) -> None:
 
 
 @command.command("doctor", short_help="Show which backends and kernels work on this node.")
-@units.option("--timeout", units.duration, default="60s", help="Time limit for each import.")
+@click.option("--timeout", type=units.duration, default="60s", help="Time limit for each import.")
 def show_doctor(timeout: float) -> int:
     """Show which backends and kernels work here, and how to install the others.
 
     Only torch is required. The exit status is 1 if something that is installed does not load.
     """
     broken = False
-    kernels = doctor.cpu_kernels(timeout)
-    for backend in chain(doctor.examine(timeout), [kernels]):
+    for backend in doctor.examine(timeout):
         click.echo(backend.describe())
         broken |= backend.state == "broken"
-    for lock in doctor.locks():
-        click.echo(f"A lock file can make DeepSpeed hang. Unless a compiler runs now: rm {lock}")
     return int(broken)

@@ -3,11 +3,8 @@
 Ambiguous input is refused: a factor of 8 or of 1000 in a plan is easy to miss.
 """
 
-from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
 
-import click
 from quantiphy import InvalidNumber, Quantity
 
 _BYTES = dict.fromkeys(("bit", "bit/s", "b/s", "bps"), 1 / 8) | {"B": 1.0, "B/s": 1.0}
@@ -29,17 +26,6 @@ def bandwidth(text: str) -> float:
 def duration(text: str) -> float:
     """Return seconds: "50us", "250ms", "0.25s", "0.25"."""
     return _read(text, _SECONDS, "50us or 0.25", least=1e-12)
-
-
-def option[Command: Callable[..., Any]](
-    name: str, read: Callable[[str], object], **more: Any
-) -> Callable[[Command], Command]:
-    """Declare an option that ``read`` converts; unlike click's ``type=``, this keeps its error."""
-
-    def convert(_context: click.Context, _option: click.Parameter, text: str | None) -> object:
-        return None if text is None else read(text)
-
-    return click.option(name, callback=convert, show_default=True, **more)
 
 
 def scaled(value: float, unit: str) -> str:

@@ -29,7 +29,6 @@ from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step, sample_gradients
 from consensus_opt.rounds.extensions.trust_ratio import TrustRatio
 from consensus_opt.rounds.keeper import Keeper
-from consensus_opt.rounds.monitoring import idle_settings
 from consensus_opt.rounds.monitoring.data_skew import GradientSketch
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.state import State
@@ -267,7 +266,6 @@ class GradientSteps(Keeper):
             self.begin_call()
             self._end_start()
             self.monitor.start_log(context, self.state, self._advice())
-            idle_settings.check_workers(context)
             if context.method.auto is not None and context.transport.size > 1:
                 self.trust_ratio = TrustRatio(context.engine.base_optimizer)
         self.route.before_update()

@@ -8,7 +8,6 @@ from numpy.typing import NDArray
 def upgrade(table: NDArray[Any]) -> None:
     """Change the records of 0.1.0 and 0.2.0, which name no method, in place."""
     is_old = table["method"] == ""
-    table["pushed"][is_old & ~(table["push"] > 0)] = 0  # they say "pushed" also without a push
     # They name no limit. If a round sent the whole model, only max_exchanges could hold it back.
     is_limited = is_old & ~(table["share"] < 1) & (table["distance"] > table["target"])
     if is_limited.any():

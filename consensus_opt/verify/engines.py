@@ -20,7 +20,6 @@ from consensus_opt.transports import Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.verify.job import VerifyJob
 from consensus_opt.verify.model import LOSS_SCALE, PASSES, Model, Task
-from consensus_opt.verify.prefix import as_under_run
 
 _BUCKET_BYTES = 128 << 10
 """This gives the small model as many buckets as a large one has."""
@@ -41,13 +40,11 @@ class Trained(NamedTuple):
         history: For each layer, its flattened weights after 0, 1, ... steps.
         shards: This rank's shard of each layer, if the engine shards the gradients.
         has_master_weights: Whether the optimizer has updated a copy of the weights in fp32.
-        fault: What a comparison of the ranks has found.
     """
 
     history: list[Tensor]
     shards: list[Shard] | None = None
     has_master_weights: bool = False
-    fault: str = ""
 
 
 type Trainer = Callable[[VerifyJob, Task], Trained]
@@ -62,8 +59,7 @@ def ddp(job: VerifyJob, task: Task) -> Trained:
         local_gradients(wrapper, transport.group if isinstance(transport, WorkersOfDDP) else None)
     inner = task.inner(model.parameters())
     optimizer = ConsensusOptimizer(inner, task.method, model=wrapper, transport=transport)
-    _fit(job, wrapper, optimizer, task)
-    return Trained(model.history())
+    return _fit(job, task, wrapper, optimizer)
 
 
 def hook(job: VerifyJob, task: Task) -> Trained:
@@ -71,8 +67,7 @@ def hook(job: VerifyJob, task: Task) -> Trained:
     model = Model(task, job)
     wrapper = in_ddp(model, gradient_as_bucket_view=True)
     wrapper.register_comm_hook(QuantizedState(replica_size=job.replica_size), quantized_hook)
-    _fit(job, wrapper, task.inner(model.parameters()), task)
-    return Trained(model.history())
+    return _fit(job, task, wrapper, task.inner(model.parameters()))
 
 
 def fsdp2(job: VerifyJob, task: Task) -> Trained:
@@ -88,8 +83,7 @@ def fsdp2(job: VerifyJob, task: Task) -> Trained:
     for module in *model.layers, model:
         fully_shard(module, mesh=mesh["shard"])
     optimizer = fsdp.consensus(model, task.inner(model.parameters()), task.method, mesh)
-    _fit(job, model, optimizer, task)
-    history = model.history()
+    history = _fit(job, task, model, optimizer).history
     close(job, optimizer)
     return Trained(history, [_rows_of_rank(job, shape) for shape in task.shapes])
 
@@ -115,8 +109,7 @@ def mpi(job: VerifyJob, task: Task) -> Trained:
     inner = task.inner(model.parameters())
     optimizer = ConsensusOptimizer(inner, task.method, model=model, transport=transport)
     optimizer.backward_passes_per_step = PASSES
-    _fit(job, model, optimizer, task)
-    return Trained(model.history())
+    return _fit(job, task, model, optimizer)
 
 
 def horovod(job: VerifyJob, task: Task) -> Trained:
@@ -136,31 +129,7 @@ def horovod(job: VerifyJob, task: Task) -> Trained:
         method=task.method,
         transport=transport,
     )
-    _fit(job, model, optimizer, task)
-    return Trained(model.history())
-
-
-def unedited_ddp(job: VerifyJob, task: Task) -> Trained:
-    """Train with plain DistributedDataParallel under ``consensus-opt run``."""
-    model = Model(task, job)
-    with as_under_run(job):
-        wrapper = in_ddp(model)
-        _fit(job, wrapper, task.inner(model.parameters()), task)
-    return Trained(model.history())
-
-
-def unedited_horovod(job: VerifyJob, task: Task) -> Trained:
-    """Train with plain Horovod under ``consensus-opt run``."""
-    from consensus_opt.backends.horovod import hvd
-
-    model = Model(task, job)
-    inner = task.inner(model.parameters())
-    with as_under_run(job):
-        hvd.broadcast_parameters(model.state_dict(), root_rank=0)
-        named = model.named_parameters()
-        optimizer = hvd.DistributedOptimizer(inner, named, backward_passes_per_step=PASSES)
-        _fit(job, model, optimizer, task)
-    return Trained(model.history())
+    return _fit(job, task, model, optimizer)
 
 
 def close(job: VerifyJob, optimizer: ConsensusOptimizer) -> None:
@@ -202,7 +171,7 @@ def accumulate(model: nn.Module, optimizer: Any, scaler: GradScaler, step: int) 
             scaler.scale(model(step, number)).backward()
 
 
-def _fit(job: VerifyJob, model: nn.Module, optimizer: Any, task: Task) -> None:
+def _fit(job: VerifyJob, task: Task, model: Any, optimizer: Any) -> Trained:
     """Take the task's steps, and a last forward pass that sees the final weights."""
     scaler = scaler_for(job, task)
     for step in range(task.steps):
@@ -211,6 +180,7 @@ def _fit(job: VerifyJob, model: nn.Module, optimizer: Any, task: Task) -> None:
         scaler.update()
     with torch.no_grad():
         model(task.steps, 0)
-    if task.may_take_local_steps:
+    if isinstance(optimizer, ConsensusOptimizer):
         # Leave no round in flight. Horovod's optimizer gives this method another meaning.
         ConsensusOptimizer.synchronize(optimizer)
+    return Trained((model.module if isinstance(model, DDP) else model).history())

@@ -62,7 +62,7 @@ def _compare_with_all_reduce(job: VerifyJob, task: Task, history: list[Tensor], 
     sums = []
     for layer in range(len(history)):
         data = Data(task, layer, CPU)
-        gradients = [data.of_rank(job.rank, step) for step in range(task.steps)]
+        gradients = [data.of_ranks(job.rank, 1, step) for step in range(task.steps)]
         sums.append(torch.stack(gradients).sum(0).flatten())
     exact = -mean_of_ranks(job, torch.cat(sums))
     final = torch.cat([seen[-1] for seen in history]).float()
@@ -97,10 +97,8 @@ def _reference(task: Task, layer: int, shard: Shard, workers: int, dtype: torch.
     assert bits is not None
     columns = Gradient.of("", torch.empty(shard.shape, device="meta")).columns
     reference = Reference(shard.size, workers, bits, columns if has_column_scales(bits) else None)
-    data = Data(task, layer, CPU)
     weights = [torch.zeros(shard.size, dtype=dtype)]
-    for step in range(task.steps):
-        gradients = data.of_workers(workers, step).flatten(1).narrow(1, shard.start, shard.size)
+    for gradients in task.gradients(layer, workers).flatten(2).narrow(2, shard.start, shard.size):
         mean = reference.mean(gradients.unbind())
         weights.append(weights[-1] - mean.to(task.dtype))
     return torch.stack(weights).to(task.dtype)

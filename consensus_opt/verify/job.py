@@ -1,12 +1,10 @@
 """The ranks that ``verify`` runs on: their devices, their workers, and the engines they have."""
 
-import json
 import logging
 import os
 import platform
 import resource
 import socket
-import sys
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -25,7 +23,7 @@ from consensus_opt.backends.launcher import local_rank, place
 from consensus_opt.backends.stores import machine
 from consensus_opt.log import LOG
 from consensus_opt.transports import SoloTransport, Transport
-from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
+from consensus_opt.transports.raise_on_all_ranks import gather_json, gather_numbers
 from consensus_opt.verify.meeting import Rendezvous, engine_of_launcher, find_launch
 from consensus_opt.verify.roll_call import RollCall
 
@@ -33,10 +31,6 @@ COMPILE_SECONDS = 240.0
 """The time beside the timeout that Triton and DeepSpeed may take to compile at their first use."""
 _REPLICA_SIZES = 16, 12, 8, 6, 5, 4, 3, 2, 1
 """For these, the mean of a worker's gradients is exact even if a GPU multiplies by ``1 / size``."""
-_TRY_MPI = (
-    "If no table follows, try MPI alone with the same launcher: "
-    "python -c 'from mpi4py import MPI; print(MPI.COMM_WORLD.allreduce(1))'"
-)
 _MODULES = {
     "torch": "torch.distributed",
     "deepspeed": "deepspeed",
@@ -128,15 +122,13 @@ def connect(engine: str | None, timeout: float) -> Iterator[VerifyJob]:
     warnings.filterwarnings("ignore", category=FutureWarning, module="torch.distributed")
     torch.set_num_threads(1)  # all ranks of a node compute their references at the same time
     _allow_more_sockets()
-    if launch.mpi and launch.rank == 0:  # if MPI crashes or keeps the GIL, this is all that shows
-        print(f"starting {launch.size} ranks of {launch.launcher}. {_TRY_MPI}", file=sys.stderr)
     rendezvous = Rendezvous(launch, chosen, timeout)
     world = rendezvous.connect()
     with rendezvous.stage("exchange tensors", rendezvous.advice):
         world.timeout += COMPILE_SECONDS  # the duplicate waits for ranks that still compile
         control = world.duplicate()
-        nodes = gather_texts(control, json.dumps([machine(), world.rank - local_rank()]))
-        hosts = gather_texts(control, socket.gethostname())
+        own = socket.gethostname(), f"{machine()} {world.rank - local_rank()}"
+        hosts, nodes = map(list, zip(*gather_json(control, own), strict=True))
         roll_call = RollCall(rendezvous.spare_store(world), world.rank, world.size)
     size = replica_size_for(nodes)
     yield VerifyJob(_device(), timeout, engine, world, control, size, {}, hosts, roll_call)
@@ -168,20 +160,27 @@ def _allow_more_sockets() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
-def versions(device: torch.device) -> str:
-    """Describe this rank's software and its device, for a bug report."""
+def software() -> str:
+    """Name the versions on which the ranks should agree."""
     found = [
-        f"consensus-opt {consensus_opt.__version__} in {Path(consensus_opt.__file__).parent}",
+        f"consensus-opt {consensus_opt.__version__}",
         f"Python {platform.python_version()}",
         f"torch {torch.__version__}",
     ]
     for package in "triton", "deepspeed", "horovod", "mpi4py":
         with suppress(metadata.PackageNotFoundError):
             found.append(f"{package} {metadata.version(package)}")
-    if device.type == "cuda":
+    if torch.cuda.is_available():
         hip = torch.version.hip
         found.append(f"ROCm {hip}" if hip else f"CUDA {torch.version.cuda}")
         found.append(f"NCCL {installed_versions().nccl or 'missing'}")
+    return ", ".join(found)
+
+
+def versions(device: torch.device) -> str:
+    """Also describe this rank's installation and its device, for a bug report."""
+    found = [software(), f"installed in {Path(consensus_opt.__file__).parent}"]
+    if device.type == "cuda":
         with suppress(OSError):
             found.append("driver " + Path("/sys/module/nvidia/version").read_text().strip())
         found.append(torch.cuda.get_device_name(device))

@@ -15,9 +15,9 @@ from torch import Tensor
 from consensus_opt import Method, controlled_streaming, dppf, gossip_sgd, streaming
 from consensus_opt.methods.schedules import Constant
 from consensus_opt.rounds import reference
-from consensus_opt.verify.engines import Trained, Trainer
+from consensus_opt.verify.engines import Trainer
 from consensus_opt.verify.job import VerifyJob
-from consensus_opt.verify.model import CPU, Data, Task, difference, peaks, rounding, simulate
+from consensus_opt.verify.model import Task, difference, peaks, rounding, simulate
 from consensus_opt.verify.ranks import compare_histories
 
 _STEPS = 6
@@ -46,17 +46,6 @@ _TYPICAL_FLIP = 0.2
 """The root mean square in those units: most weights of such a block keep their signs."""
 
 
-def comparing_nodes(train: Trainer) -> Trainer:
-    """Return a trainer that also requires the ranks of each worker to be bitwise identical."""
-
-    def compared(job: VerifyJob, task: Task) -> Trained:
-        trained = train(job, task)
-        fault = compare_histories(job, trained.history, job.replica_size)
-        return trained._replace(fault=fault)
-
-    return compared
-
-
 def check(
     job: VerifyJob,
     train: Trainer,
@@ -76,11 +65,11 @@ def check(
     task = Task(method, dtype, shapes, _steps(method), job.replica_size, overflows=overflows)
     if uses_adam:
         task = replace(task, inner=partial(torch.optim.AdamW, lr=0.5, betas=(0.9, 0.95)))
-    trained = train(job, task)
-    if trained.fault:
-        return trained.fault
+    history = train(job, task).history
+    if fault := compare_histories(job, history, job.replica_size):
+        return fault
     simulated = simulate(task, job.workers, job.device)
-    for layer, (found, workers) in enumerate(zip(trained.history, simulated, strict=True)):
+    for layer, (found, workers) in enumerate(zip(history, simulated, strict=True)):
         if method.pushes and is_sharded:  # shards have other sketches than the simulation
             error = 2 * _SKETCH_ERROR / math.sqrt(_LAYERS)  # the layers share a push equally
             fault = _beyond_sketch(found, workers[:, job.worker], error)
@@ -140,8 +129,7 @@ class Formula(NamedTuple):
 def check_simulation(job: VerifyJob, formula: Formula, workers: int) -> str:
     """Compare stacked workers on this rank's device with the reference."""
     task = Task(formula.method, torch.float32, [(100, 250)], _steps(formula.method), replica_size=1)
-    data = Data(task, 0, CPU)
-    gradients = torch.stack([data.of_workers(workers, step) for step in range(task.steps)])
+    gradients = task.gradients(0, workers)
     (found,) = simulate(task, workers, job.device)
     expected = torch.stack([torch.zeros_like(found[0]), *formula.follow(gradients.flatten(2))])
     if formula.method.pushes:

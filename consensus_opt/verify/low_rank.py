@@ -8,7 +8,6 @@ import warnings
 
 import numpy as np
 import torch
-from torch import Tensor
 
 from consensus_opt import controlled_streaming
 from consensus_opt.compression.parameters.factors import LEVELS, Bases, orthonormal
@@ -16,7 +15,8 @@ from consensus_opt.compression.parameters.matrices import MIN_SIDE
 from consensus_opt.rounds import low_rank_reference as reference
 from consensus_opt.verify.engines import Trainer
 from consensus_opt.verify.job import VerifyJob
-from consensus_opt.verify.model import CPU, Data, Task, simulate
+from consensus_opt.verify.model import Task, simulate
+from consensus_opt.verify.ranks import compare_histories
 
 _METHOD = controlled_streaming(compress="low_rank", share=0.5)
 _SIDE = 128
@@ -46,7 +46,7 @@ def check_arithmetic(job: VerifyJob) -> str:
 def check_simulation(job: VerifyJob, workers: int) -> str:
     """Compare stacked workers on this rank's device with the reference."""
     task = Task(_METHOD, torch.float32, [(_SIDE, _SIDE)], 3, replica_size=1, has_unequal_data=True)
-    gradients = _gradients(task, 0, workers)
+    gradients = task.gradients(0, workers)
     (found,) = simulate(task, workers, job.device)
     *_, expected = reference.train(gradients, _RANKS[workers])
     error = (found[-1] - expected.flatten(1)).norm() / (expected + gradients.sum(0)).norm()
@@ -61,21 +61,15 @@ def check(job: VerifyJob, train: Trainer, dtype: torch.dtype = torch.float32) ->
     task = Task(_METHOD, dtype, shapes, 16, job.replica_size, has_unequal_data=True)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        trained = train(job, task)
-    if trained.fault:
-        return trained.fault
+        history = train(job, task).history
+    if fault := compare_histories(job, history, job.replica_size):
+        return fault
     if any("references of the compression differ" in str(each.message) for each in caught):
         return "the workers' reference copies differ"
-    for layer, found in enumerate(trained.history):
-        alone = -_gradients(task, layer, job.workers).sum(0).flatten(1)
+    for layer, found in enumerate(history):
+        alone = -task.gradients(layer, job.workers).sum(0).flatten(1)
         mean = alone.mean(0)
         distance = float((found[-1] - mean).norm())
         if not distance <= _HELD * (alone[job.worker] - mean).norm():
             return f"the rounds leave layer {layer} at a distance of {distance:.3g} from the mean"
     return ""
-
-
-def _gradients(task: Task, layer: int, workers: int) -> Tensor:
-    """Return those of a layer, in the shape ``(steps, workers, height, width)``."""
-    data = Data(task, layer, CPU)
-    return torch.stack([data.of_workers(workers, step) for step in range(task.steps)])

@@ -20,15 +20,13 @@ import psutil
 import torch
 import torch.distributed as dist
 
-from consensus_opt.backends import process_groups
 from consensus_opt.backends.base import BackendTransport
-from consensus_opt.backends.failure_detection import NCCL_ADVICE, brief
+from consensus_opt.backends.failure_detection import brief
 from consensus_opt.backends.launcher import LaunchInfo, disagreement, local_rank, place
-from consensus_opt.backends.node import LOOPBACK_ADVICE, inside_workers
 from consensus_opt.backends.rendezvous import init_process_group, serve_meeting
 from consensus_opt.backends.stores import INTERFACE_VARIABLES, meet, own_address_toward
 from consensus_opt.backends.torch_distributed import TorchTransport
-from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
+from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
 _TORCH: Any = dist
 _GRACE = 3.0
@@ -79,7 +77,6 @@ class Rendezvous:
     def __init__(self, here: LaunchInfo, engine: str, timeout: float) -> None:
         self._here = here
         self._engine = engine
-        self._uses_torch = engine not in ("horovod", "mpi")
         self._timeout = timeout
         self._store: Any = None
         self.advice = interface_advice(engine)
@@ -88,7 +85,8 @@ class Rendezvous:
         """Initialize the backend, and return a transport over all ranks."""
         if gpus := torch.cuda.device_count():
             torch.cuda.set_device(local_rank() % gpus)
-        if self._uses_torch and {"MASTER_ADDR", "MASTER_PORT"} <= os.environ.keys():
+        uses_torch = self._engine not in ("horovod", "mpi")
+        if uses_torch and {"MASTER_ADDR", "MASTER_PORT"} <= os.environ.keys():
             last = self._wait_for_ranks()
             self.advice = interface_advice(self._engine, last)
             advice = self.advice
@@ -102,20 +100,6 @@ class Rendezvous:
                 f"sees {transport.size}; use that backend's own launcher, or give another --engine"
             )
         return transport
-
-    def try_nodes(self, world: BackendTransport, nodes: list[list[int]], device: str) -> str:
-        """All-reduce inside each node, as ``replica_size`` would; return the backend's name."""
-        over_gloo = self.advice if self._uses_torch else LOOPBACK_ADVICE
-        with self.stage("connect inside its node", NCCL_ADVICE if device == "cuda" else over_gloo):
-            if not self._uses_torch:
-                (node,) = inside_workers(world, nodes, 1)
-            else:
-                own = next(ranks for ranks in nodes if world.rank in ranks)
-                node = TorchTransport(process_groups.make(own, self._timeout)[0], self._timeout)
-            node.mean(values := torch.ones(node.size, device=device))
-            values.cpu()  # waits for the GPU
-            gather_numbers(world, [0])  # no rank closes its group while another uses it
-        return "nccl" if node.waits_on_device and device == "cuda" else "gloo"
 
     def spare_store(self, world: BackendTransport) -> Any:
         """Return an empty store that no backend waits on, or None if there is none; collective."""
@@ -209,7 +193,12 @@ def interface_advice(engine: str, peer: str = "") -> str:
     The suggested one leads to rank 0 or to ``peer``: on rank 0's node, ``MASTER_ADDR`` often
     resolves to the loopback address.
     """
-    found = _addresses()
+    found = {
+        each.address: name
+        for name, addresses in psutil.net_if_addrs().items()
+        for each in addresses
+        if each.family == socket.AF_INET and name != "lo"
+    }
     hosts = (os.environ.get("MASTER_ADDR"), peer)
     listed = ", ".join(f"{name} ({address})" for address, name in found.items())
     chosen = ", ".join(f"{n}={os.environ[n]}" for n in INTERFACE_VARIABLES if n in os.environ)
@@ -221,13 +210,3 @@ def interface_advice(engine: str, peer: str = "") -> str:
         f"Select the one that leads to the other nodes: {command.format(suggested)}\n"
         "If it is selected already, look for a firewall: ranks connect on arbitrary TCP ports."
     )
-
-
-def _addresses() -> dict[str, str]:
-    """Return the names of the interfaces by their IPv4 addresses, without the loopback."""
-    return {
-        each.address: name
-        for name, addresses in psutil.net_if_addrs().items()
-        for each in addresses
-        if each.family == socket.AF_INET and name != "lo"
-    }

@@ -12,7 +12,8 @@ import time
 import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import cache, partial, reduce
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -59,14 +60,14 @@ class Task:
     has_unequal_data: bool = False
 
     @property
-    def may_take_local_steps(self) -> bool:
-        """Whether the workers may differ at the end."""
-        return not self.method.keeps_workers_identical or self.method.auto is not None
-
-    @property
     def sizes(self) -> list[int]:
         """The number of values in each layer."""
         return [math.prod(shape) for shape in self.shapes]
+
+    def gradients(self, layer: int, workers: int) -> Tensor:
+        """Return each worker's mean gradient of a layer, as ``(steps, workers, *shape)``."""
+        data = Data(self, layer, CPU)
+        return torch.stack([data.of_workers(workers, step) for step in range(self.steps)])
 
 
 class Data:
@@ -111,16 +112,15 @@ class Data:
             values = values.add(self._window(drift).sign(), alpha=self._drift)
         return values * self._scales
 
-    def of_rank(self, rank: int, step: int) -> Tensor:
-        """Return the gradient that a rank accumulates in a step."""
-        return torch.stack([self.of_pass(rank, step, number) for number in range(PASSES)]).sum(0)
+    def of_ranks(self, first: int, count: int, step: int) -> Tensor:
+        """Return the mean of the gradients that so many consecutive ranks accumulate in a step."""
+        passes = product(range(first, first + count), range(PASSES))
+        return reduce(torch.add, (self.of_pass(rank, step, each) for rank, each in passes)) / count
 
     def of_workers(self, workers: int, step: int) -> Tensor:
         """Return each worker's mean gradient in a step, stacked."""
-        sums = self._scales.new_zeros(workers, *self._shape)
-        for rank in range(workers * self._ranks):
-            sums[rank // self._ranks].add_(self.of_rank(rank, step))
-        return sums.div_(self._ranks)
+        firsts = range(0, workers * self._ranks, self._ranks)
+        return torch.stack([self.of_ranks(first, self._ranks, step) for first in firsts])
 
 
 @cache
@@ -196,7 +196,7 @@ class _Layer(nn.Module):
 
 def simulate(task: Task, workers: int, device: torch.device) -> list[Tensor]:
     """Train stacked workers; return each layer's weights as ``(steps + 1, workers, size)``."""
-    data = [Data(task, layer, CPU) for layer in range(len(task.shapes))]
+    data = [task.gradients(layer, workers) for layer in range(len(task.shapes))]
     zeros = [torch.zeros(workers, *each, dtype=task.dtype, device=device) for each in task.shapes]
     weights = [nn.Parameter(each) for each in zeros]
     history = [each.new_zeros(task.steps + 1, *each.shape) for each in zeros]
@@ -204,7 +204,7 @@ def simulate(task: Task, workers: int, device: torch.device) -> list[Tensor]:
     optimizer = ConsensusOptimizer(task.inner(weights), task.method, transport=transport)
     for step in range(task.steps):
         for weight, of_layer in zip(weights, data, strict=True):
-            weight.grad = of_layer.of_workers(workers, step).to(weight)
+            weight.grad = of_layer[step].to(weight)
             if step in task.overflows:  # without momentum, this is the same as a skipped step
                 weight.grad[-1] = 0
         optimizer.step()

@@ -45,18 +45,15 @@ def select(texts: Sequence[str]) -> list[Row]:
     rows = [*_on_each_rank(), *_between_ranks()]
     if not texts:
         return rows
-    names = [row.name for row in rows]
-    selected: set[str] = set()
     for text in texts:
-        matches = {name for name in names if text.lower() in name.lower()}
-        if not matches:
+        if not any(text.lower() in row.name.lower() for row in rows):
             raise ValueError(
                 f"--only is {text!r}, which is in no row's name; write a part of one of these: "
-                + "; ".join(names)
+                + "; ".join(row.name for row in rows)
             )
-        selected |= matches
+    selected = [row for row in rows if any(text.lower() in row.name.lower() for text in texts)]
     # Any of them may be the first to use the kernels.
-    return [row._replace(compiles=True) for row in rows if row.name in selected]
+    return [row._replace(compiles=True) for row in selected]
 
 
 def _on_each_rank() -> Iterator[Row]:
@@ -101,8 +98,7 @@ def _between_ranks() -> Iterator[Row]:
     yield Row("FSDP2: auto", _auto(engines.fsdp2), needs_torch)
     stages = [partial(zero.train, stage=stage) for stage in range(4)]
     for stage, train in enumerate(stages):
-        checks = _quantized(train)
-        yield Row(f"ZeRO-{stage}: quantized gradients", checks, needs_deepspeed)
+        yield Row(f"ZeRO-{stage}: quantized gradients", _quantized(train), needs_deepspeed)
     yield Row("ZeRO: local steps", _in_shards(stages[3], stages[2]), needs_deepspeed)
     yield Row("ZeRO: auto", _auto(stages[2]), needs_deepspeed)
     yield from _of_backend("MPI", engines.mpi, needs_mpi)
@@ -110,9 +106,13 @@ def _between_ranks() -> Iterator[Row]:
 
     # These come last, because their patches stay.
     for name, plain, needs in (
-        ("DDP", engines.unedited_ddp, needs_torch),
+        ("DDP", partial(unedited.train_without_method, kind=scripts.Script), needs_torch),
         ("DeepSpeed", partial(zero.train, stage=2, is_unedited=True), needs_deepspeed),
-        ("Horovod", engines.unedited_horovod, needs_horovod),
+        (
+            "Horovod",
+            partial(unedited.train_without_method, kind=scripts.HorovodScript),
+            needs_horovod,
+        ),
     ):
         check = partial(gradients.check, train=plain, dtype=_FP32)
         yield Row(f"consensus-opt run: {name}", {"fp32": check}, [*needs, _is_under_run])
@@ -122,18 +122,14 @@ def _between_ranks() -> Iterator[Row]:
         ("DeepSpeed", scripts.DeepSpeedScript, needs_deepspeed),
         ("Horovod", scripts.HorovodScript, needs_horovod),
     ):
-        yield Row(f"consensus-opt run --method: {name}", _unedited(script), [*needs, _is_under_run])
+        command: dict[str, Check] = {"the command": prefix.check_command}
+        trainings = {
+            f"controlled_streaming with {kind}": partial(unedited.check, kind=script, inner=inner)
+            for kind, inner in unedited.OPTIMIZERS.items()
+        }
         looks = {"evaluations and exports": partial(common_model.check, kind=script)}
-        checks = {"the command": prefix.check_command, **looks}
-        yield Row(f"the common model: {name}", checks, [*needs, _is_under_run])
-
-
-def _unedited(script: type[scripts.Script]) -> dict[str, Check]:
-    checks: dict[str, Check] = {"the command": prefix.check_command}
-    for name, inner in unedited.OPTIMIZERS.items():
-        check = partial(unedited.check, kind=script, inner=inner)
-        checks[f"controlled_streaming with {name}"] = check
-    return checks
+        for title, checks in ("consensus-opt run --method", trainings), ("the common model", looks):
+            yield Row(f"{title}: {name}", command | checks, [*needs, _is_under_run])
 
 
 def _of_backend(name: str, train: Trainer, needs: list[Check]) -> Iterator[Row]:
@@ -144,7 +140,7 @@ def _of_backend(name: str, train: Trainer, needs: list[Check]) -> Iterator[Row]:
     yield Row(f"{name}: quantized gradients", by_rank, needs)
     yield Row(f"{name}: nodes of several ranks", quantized, [*needs, _lacks_nodes])
 
-    check = partial(local_steps.check, train=local_steps.comparing_nodes(train))
+    check = partial(local_steps.check, train=train)
     controlled = partial(check, method=CONTROLLED.method)
     with_adam = partial(controlled, uses_adam=True)
     streamed = {
@@ -153,7 +149,7 @@ def _of_backend(name: str, train: Trainer, needs: list[Check]) -> Iterator[Row]:
         "GradScaler": partial(_with_simulated_parts, partial(controlled, overflows=[5])),
         "blocking": partial(check, method=controlled_streaming(share=2)),
         "bf16": partial(check, method=_WHOLE_MODEL, dtype=_BF16),
-        "low rank": partial(low_rank.check, train=local_steps.comparing_nodes(train)),
+        "low rank": partial(low_rank.check, train=train),
         "uncompressed": partial(check, method=STREAMING.method),
         "fp16 messages": partial(check, method=streaming()),
     }
@@ -175,9 +171,9 @@ def _of_backend(name: str, train: Trainer, needs: list[Check]) -> Iterator[Row]:
 
 def _auto(train: Trainer) -> dict[str, Check]:
     return {
-        "the real link": partial(auto.check_measured, train=train),
-        "a slow link": partial(auto.check_change, train=train),
-        "data that differ": partial(auto.check_unequal_data, train=train),
+        "the real link": partial(auto.check, train=train, is_slow=False),
+        "a slow link": partial(auto.check, train=train, is_slow=True),
+        "data that differ": partial(auto.check, train=train, is_slow=True, has_unequal_data=True),
     }
 
 
@@ -188,7 +184,6 @@ def _quantized(train: Trainer) -> dict[str, Check]:
 
 def _in_shards(streamed: Trainer, periodic: Trainer) -> dict[str, Check]:
     check = partial(local_steps.check, is_sharded=True)
-    streamed, periodic = map(local_steps.comparing_nodes, (streamed, periodic))
     return {
         "streaming": partial(check, train=streamed, method=_WHOLE_MODEL),
         "low rank": partial(low_rank.check, train=streamed),

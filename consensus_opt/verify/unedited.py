@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt import controlled_streaming
+from consensus_opt.verify.engines import Trained
 from consensus_opt.verify.job import VerifyJob
 from consensus_opt.verify.model import CPU, LOSS_SCALE, Data, Task, difference, peaks, rounding
 from consensus_opt.verify.prefix import STEPS, as_under_run
@@ -72,6 +73,17 @@ def task_for(job: VerifyJob, kind: type[Script], inner: Callable[[Any], Any]) ->
     return Task(method, kind.dtype, _SHAPES, STEPS, job.replica_size, inner, _OVERFLOWS, True)
 
 
+def train_without_method(job: VerifyJob, task: Task, kind: type[Script]) -> Trained:
+    """Train under ``consensus-opt run`` alone, which quantizes the gradients; collective."""
+    with as_under_run(job):
+        script = kind(job, task)
+        for step in range(task.steps):
+            script.backward(step)
+            script.update()
+        script.evaluate(task.steps)
+    return Trained(script.model.history())
+
+
 def check(job: VerifyJob, kind: type[Script], inner: Callable[[Any], Any]) -> str:
     """Train to the end, and again from a checkpoint; return this rank's first fault; collective."""
     task = task_for(job, kind, inner)
@@ -80,14 +92,13 @@ def check(job: VerifyJob, kind: type[Script], inner: Callable[[Any], Any]) -> st
         resumed, _ = _train(kind(job, task), job.workers, checkpoint)
     gc.collect()  # idle gloo groups cost CPU time
 
-    alone = _Alone(job, task, kind)
-    expected = alone.train(whole)
+    alone = _train_alone(job, task, kind, whole)
     if kind.saves_all_workers:
-        alone.load([seen[_SAVED_STEP] for seen in whole.history], *alone.saved)
+        start = [[seen[_SAVED_STEP] for seen in whole.history], *alone.saved]
     else:
-        alone.load(*from_rank_0(job, [whole.saved, *alone.saved]))
-    at_first = _compare(job, task, kind, whole, *expected)
-    after_resume = _compare(job, task, kind, resumed, *alone.train(resumed))
+        start = from_rank_0(job, [whole.saved, *alone.saved])
+    at_first = _compare(job, task, kind, whole, alone)
+    after_resume = _compare(job, task, kind, resumed, _train_alone(job, task, kind, resumed, start))
     return at_first or (after_resume and f"after a resume, {after_resume}")
 
 
@@ -124,76 +135,62 @@ def _train(script: Script, workers: int, checkpoint: Any = None) -> tuple[_Run, 
     return run, checkpoint
 
 
-class _Alone:
-    """This rank's worker without rounds, with an optimizer that is not fused.
+class _Alone(NamedTuple):
+    """The weights after each step, the last loss scale, and the state and the scale at the save."""
 
-    Attributes:
-        saved: The optimizer's state and the loss scale at the step of the checkpoint.
-    """
-
-    def __init__(self, job: VerifyJob, task: Task, kind: type[Script]) -> None:
-        self._job = job
-        self._task = task
-        self._averages_first_step = kind.averages_first_step
-        self._data = [Data(task, layer, CPU) for layer in range(len(task.shapes))]
-        self._weights = torch.zeros(sum(task.sizes))
-        self._optimizer = task.inner([self._weights])
-        self._optimizer.param_groups[0]["fused"] = None
-        self._loss_scale = float(LOSS_SCALE)
-
-    def load(self, layers: list[Tensor], state: dict[str, Any], loss_scale: float) -> None:
-        self._weights.copy_(torch.cat(layers))
-        self._optimizer.load_state_dict(state)
-        self._loss_scale = loss_scale
-
-    def train(self, run: _Run) -> tuple[Tensor, float]:
-        """Return the weights after each step of this run, and the final loss scale."""
-        job = self._job
-        history = [self._weights.clone()]
-        for step in range(run.first_step, STEPS):
-            if step == _SAVED_STEP:
-                self.saved = deepcopy(self._optimizer.state_dict()), self._loss_scale
-            if step - _SKIP_DELAY in self._task.overflows:
-                self._loss_scale /= 2
-            else:
-                is_averaged = step == run.first_step and self._averages_first_step
-                size = job.world.size if is_averaged else job.replica_size
-                self._weights.grad = self._mean_gradient(step, size)
-                if step in self._task.overflows and job.worker == job.workers - 1:
-                    self._weights.grad.zero_()
-                self._optimizer.param_groups[0].update(run.settings.get(step, {}))
-                self._optimizer.step()
-            history.append(self._weights.clone())
-        return torch.stack(history), self._loss_scale
-
-    def _mean_gradient(self, step: int, size: int) -> Tensor:
-        first = self._job.rank // size * size
-        total = torch.zeros_like(self._weights)
-        for rank in range(first, first + size):
-            total += torch.cat([data.of_rank(rank, step).flatten() for data in self._data])
-        return total / size
+    history: Tensor
+    loss_scale: float
+    saved: list[Any]
 
 
-def _compare(
-    job: VerifyJob, task: Task, kind: type[Script], run: _Run, alone: Tensor, loss_scale: float
-) -> str:
+def _train_alone(
+    job: VerifyJob, task: Task, kind: type[Script], run: _Run, start: Any = None
+) -> _Alone:
+    """Repeat a run without rounds or fusion; ``start`` has its weights, state and loss scale."""
+    data = [Data(task, layer, CPU) for layer in range(len(task.shapes))]
+    weights = torch.zeros(sum(task.sizes))
+    optimizer = task.inner([weights])
+    optimizer.param_groups[0]["fused"] = None
+    loss_scale = float(LOSS_SCALE)
+    if start is not None:
+        layers, state, loss_scale = start
+        weights.copy_(torch.cat(layers))
+        optimizer.load_state_dict(state)
+    history = [weights.clone()]
+    for step in range(run.first_step, STEPS):
+        if step == _SAVED_STEP:
+            saved = [deepcopy(optimizer.state_dict()), loss_scale]
+        if step - _SKIP_DELAY in task.overflows:
+            loss_scale /= 2
+        else:
+            is_averaged = step == run.first_step and kind.averages_first_step
+            size = job.world.size if is_averaged else job.replica_size
+            means = [each.of_ranks(job.rank // size * size, size, step).flatten() for each in data]
+            weights.grad = torch.cat(means)
+            if step in task.overflows and job.worker == job.workers - 1:
+                weights.grad.zero_()
+            optimizer.param_groups[0].update(run.settings.get(step, {}))
+            optimizer.step()
+        history.append(weights.clone())
+    return _Alone(torch.stack(history), loss_scale, saved)
+
+
+def _compare(job: VerifyJob, task: Task, kind: type[Script], run: _Run, alone: _Alone) -> str:
     """Return the first fault of a run; collective."""
     buffers = {("a buffer", STEPS): run.statistics[1]}
+    in_weights = compare_histories(job, run.history, job.world.size, STEPS)
+    in_buffers = compare_tensors(job, buffers, job.world.size)
+    unequal = in_weights or in_buffers
     faults = [
         compare_histories(job, run.history, job.replica_size, run.first_step),
-        _compare_weights(job, task, run, alone),
-        _unless_averaged(compare_histories(job, run.history, job.world.size, STEPS)),
-        _unless_averaged(compare_tensors(job, buffers, job.world.size)),
+        _compare_weights(job, task, run, alone.history),
+        unequal and f"the last step has not averaged the workers: {unequal}",
         _compare_statistics(job, task, *run.statistics),
         _compare_tables(kind, *run.tables),
     ]
-    if run.loss_scale != loss_scale:
-        faults.append(f"the loss scale is {run.loss_scale:g}, and should be {loss_scale:g}")
+    if run.loss_scale != alone.loss_scale:
+        faults.append(f"the loss scale is {run.loss_scale:g}, and should be {alone.loss_scale:g}")
     return next(filter(None, faults), "")
-
-
-def _unless_averaged(fault: str) -> str:
-    return fault and f"the last step has not averaged the workers: {fault}"
 
 
 def _compare_weights(job: VerifyJob, task: Task, run: _Run, alone: Tensor) -> str:

@@ -53,8 +53,7 @@ def train(job: VerifyJob, task: Task, stage: int, is_unedited: bool = False) -> 
     history = model.history()
     shards = [_shard(job, each, stage) for each in model.parameters()] if stage else None
     optimizer = consensus_of(engine)
-    if task.may_take_local_steps:
-        optimizer.synchronize()
+    optimizer.synchronize()
     close(job, optimizer)
     engine.destroy()
     return Trained(history, shards, has_master_weights=True)

@@ -5,7 +5,7 @@ from importlib.util import find_spec
 
 import pytest
 
-from consensus_opt.cli.doctor import examine
+from consensus_opt.cli.doctor import BACKENDS, examine
 
 
 def test_doctor_reports_what_is_installed_also_to_a_rank(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -14,9 +14,10 @@ def test_doctor_reports_what_is_installed_also_to_a_rank(monkeypatch: pytest.Mon
         monkeypatch.setenv(name, "1")
     engines = {each.package: each for each in examine(timeout=120.0)}
     assert "gloo" in engines["torch"].details
-    for package, found in engines.items():
+    for package in BACKENDS:
+        found = engines[package]
         if find_spec(package) is None:
-            assert found.state == "missing"
+            assert found.state == "optional"
             assert "pip install" in found.details
         else:
             assert found.state == "works", found.details

@@ -1,4 +1,4 @@
-"""What an unedited job shows of itself: a slow machine, curves in its loggers, and its bytes."""
+"""What an unedited job shows of itself: its log, a slow machine, its curves, and its bytes."""
 
 import csv
 import re
@@ -24,6 +24,25 @@ PYTHON = [sys.executable, "-m", MODULE]
 
 def rows_of(path: Path) -> list[dict[str, str]]:
     return list(csv.DictReader(path.read_text().splitlines()))
+
+
+@pytest.mark.parametrize("method", ["auto", "auto(link=30)", "wrapped"])
+def test_a_healthy_job_logs_its_start_its_choice_and_its_summary(method: str) -> None:
+    prefix = [] if method == "wrapped" else [*RUN, f"--method={method}", "--total-steps=80", "--"]
+    launcher = BIN / "torchrun", "--standalone", "--nproc-per-node", 2
+    output = output_of(*prefix, *launcher, "-m", "tests.prefix.healthy_script", method)
+    start, *choices, ending, time, link, model = re.findall("consensus_opt: (.+)", output)
+    assert re.fullmatch(r"Training starts on 2 workers .* with auto\S*\.", start), output
+    facts = r"has measured a link of [\d.,]+ Mbit/s and steps of [\d.]+ s|is given link 30"
+    pattern = rf"At step \d+, auto\(\) (?:{facts})\. It chooses --method '(.+)'[^.]*\."
+    assert all(re.fullmatch(pattern, each) for each in choices), output
+    assert len(choices) == 1 or (choices and method == "auto"), output  # its times may change
+    assert ending.startswith("Training with AdamW ended at step 80.")
+    assert re.match(r"Time: 80 steps took [\d.]+ s", time)
+    assert model.startswith("Model: ")
+    assert ("to measure the link" in link) == (method == "auto")
+    (share,) = re.findall(r"([\d.]+)% of DDP's", link)
+    assert float(share) < (130 if method == "auto" else 15), output
 
 
 @pytest.mark.parametrize(

@@ -12,13 +12,7 @@ _FORMATS = ".png", ".svg", ".pdf"
 
 @click.command("report", short_help="Summarize the records of a run, and say what to change.")
 @click.argument("records", nargs=-1, required=True)
-@click.option(
-    "-o",
-    "--out",
-    default="report.png",
-    show_default=True,
-    help="File of the picture: .png, .svg or .pdf.",
-)
+@click.option("-o", "--out", default="report.png", help="File of the picture: .png, .svg or .pdf.")
 def show_report(records: tuple[str, ...], out: str) -> None:
     """Show a run's distance, bytes, waiting and straggler, and what to change.
 

@@ -16,8 +16,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from consensus_opt.cli.report.words import counted, listed
+from consensus_opt.cli.report.words import listed
 from consensus_opt.migrations.records import upgrade
+from consensus_opt.rounds.monitoring.wording import counted
 
 type Table = NDArray[Any]
 """Records as a structured array, with the names of ``RoundRecord``'s fields."""
@@ -27,12 +28,12 @@ type Column = NDArray[np.float64]
 _REQUIRED = "step", "round", "exchanges", "bytes_sent", "wait_seconds"
 _NUMBERS = (
     *_REQUIRED,
-    *("distance", "target", "radius", "pull", "push", "pushed", "share", "is_awaited"),
+    *("distance", "target", "radius", "pull", "push", "share"),
     *("fastest_step", "slowest_step", "slowest_rank", "rank", "workers", "ranks_per_worker"),
     *("total_steps", "ddp_step_bytes", "seconds", "idle_seconds", "time", "started"),
     *("gradient_bytes", "quantization_error"),
 )
-_TEXTS = "distance_source", "method", "limit", "new_method", "decision"
+_TEXTS = "method", "limit", "new_method", "decision"
 _COLUMNS = np.dtype([*((name, float) for name in _NUMBERS), *((name, object) for name in _TEXTS)])
 _HOW_TO_RECORD = (
     'A run writes them with telemetry=JsonLines("rounds.jsonl") in ConsensusOptimizer, or with '

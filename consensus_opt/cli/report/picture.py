@@ -51,7 +51,7 @@ def draw(run: Run) -> Figure:
     wanted: dict[Callable[[Axes, Run], None], Any] = {
         _distance: (rounds["distance"] > 0).any() or (rounds["radius"] > 0).any(),
         _bytes: True,
-        _waiting: is_real,
+        _waiting: is_real and waiting.times(rounds)[1].any(),
         _step_times: is_real and (rounds["slowest_step"] > 0).any(),
     }
     panels = [panel for panel, has_data in wanted.items() if has_data]
@@ -60,17 +60,14 @@ def draw(run: Run) -> Figure:
     column = figure.subplots(len(panels), sharex=True, squeeze=False)[:, 0]
     for axes, panel in zip(column, panels, strict=True):
         panel(axes, run)
-        for i, step in enumerate(run.resumes):
-            label = "resumed" if i == 0 and axes is column[0] else None
-            axes.axvline(step, color=_OTHERS, linestyle=":", label=label)
-        for i, step in enumerate(run.method_changes["step"]):
-            label = "new method" if i == 0 and axes is column[0] else None
-            axes.axvline(step, color=_OTHERS, linestyle="-.", label=label)
+        marks = ("resumed", ":", run.resumes), ("new method", "-.", run.method_changes["step"])
+        for name, style, steps in marks:
+            for i, step in enumerate(steps):
+                label = name if i == 0 and axes is column[0] else None
+                axes.axvline(step, color=_OTHERS, linestyle=style, label=label)
         axes.spines[["top", "right"]].set_visible(False)
         axes.grid(axis="y", alpha=0.25)
-        legend = axes.legend(loc="upper left", bbox_to_anchor=(1, 1), frameon=False, fontsize=9)
-        for entry in legend.get_texts():
-            entry.set_parse_math(False)  # the name of a file may have a $
+        axes.legend(loc="upper left", bbox_to_anchor=(1, 1), frameon=False, fontsize=9)
     column[-1].set_xlabel("step")
     column[-1].xaxis.set_major_locator(MaxNLocator(7, integer=True, steps=[1, 2, 5, 10]))
     column[-1].xaxis.set_major_formatter(StrMethodFormatter("{x:,.0f}"))
@@ -121,31 +118,25 @@ def _bytes(axes: Axes, run: Run) -> None:
 
 
 def _waiting(axes: Axes, run: Run) -> None:
-    slow = waiting.straggler(run)
+    slow = waiting.stragglers(run.since_last_change())
     are_many = len(run.ranks) > len(_RANKS)
     labels = set()
-    has_time = waiting.times(run.rounds)[1].any()
     for i, (label, table) in enumerate(run.ranks.items()):
         color = _RANKS[i % len(_RANKS)]
         pooled = _Pooled(table, _FEWER_POINTS)
-        label = label if len(label) <= 28 else f"…{label[-27:]}"
-        if slow is not None and slow.is_single and waiting.is_of(table, slow.worker).all():
-            color, label = _SLOW, slow.name.replace(" (", "\n(") + ", straggler"
+        if waiting.is_of_any(table, slow):
+            color, label = _SLOW, f"{label}, straggler"
         elif are_many:
             color, label = _OTHERS, "one rank each"
-        waits = pooled.ratio(table["wait_seconds"], steps_of(table))
-        if has_time:
-            waits = pooled.ratio(*waiting.times(table)).clip(max=1)
+        waits = pooled.ratio(*waiting.times(table)).clip(max=1)
         if len(gaps := np.diff(table["round"])):  # no line where an elastic job lacked this rank
             waits[pooled.extremes(np.append(0, gaps))[1] > 3 * np.median(gaps)] = np.nan
         style = {"color": color, "zorder": 2 + (color == _SLOW), **pooled.style}
         axes.plot(pooled.steps, waits, label=None if label in labels else label, **style)
         labels.add(label)
-    axes.set_title(
-        "Share of the time spent waiting" if has_time else "Waiting per step", loc="left"
-    )
+    axes.set_title("Share of the time spent waiting", loc="left")
     _from_zero(axes)
-    axes.yaxis.set_major_formatter(PercentFormatter(1) if has_time else EngFormatter("s"))
+    axes.yaxis.set_major_formatter(PercentFormatter(1))
 
 
 def _step_times(axes: Axes, run: Run) -> None:

@@ -6,19 +6,18 @@ begins after round 1 has resumed the one before it, and replaces the rounds that
 """
 
 import math
-import shlex
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from consensus_opt.cli.report.files import Column, File, Table
-from consensus_opt.cli.report.words import counted, listed
+from consensus_opt.cli.report.words import listed
+from consensus_opt.rounds.monitoring.wording import counted
 
 _CLOCK_SKEW = 60.0
 """Seconds by which the clocks of two nodes may differ."""
@@ -46,11 +45,6 @@ class Run:
         return str(self.rounds["method"][-1])
 
     @property
-    def is_quantized(self) -> bool:
-        """Whether the workers exchanged gradients; each record is then of one step."""
-        return self.method == "quantized_gradients"
-
-    @property
     def is_auto(self) -> bool:
         """Whether ``auto()`` has chosen the method."""
         return any(self.rounds["decision"])
@@ -70,9 +64,9 @@ class Run:
         changes: Table = marked[is_new]
         return changes
 
-    def of_last_method(self) -> Run:
-        """Return the part of the run since its method last changed."""
-        first = self.method_changes["round"].max(initial=0)
+    def since_last_change(self) -> Run:
+        """Return the part of the run since its method or its number of workers last changed."""
+        first = np.concatenate([self.method_changes, self.changes])["round"].max(initial=0)
         ranks = {label: table[table["round"] >= first] for label, table in self.ranks.items()}
         ranks = {label: table for label, table in ranks.items() if len(table)}
         return replace(self, ranks=ranks, rounds=self.rounds[self.rounds["round"] >= first])
@@ -110,7 +104,7 @@ def join(files: Sequence[File]) -> Run:
     """Return the run that the files hold; of runs that follow each other in a file, the last."""
     notes: list[str] = []
     runs: list[list[list[_Process]]] = []  # the launches of each
-    for launch in _launches([*_processes(files, notes)]):
+    for launch in _launches([*_processes(files)]):
         if not runs or min(each.table["round"][0] for each in launch) <= 1:
             runs.append([])
         runs[-1].append(launch)
@@ -128,14 +122,12 @@ def join(files: Sequence[File]) -> Run:
     return _stitched(launches, notes)
 
 
-def _processes(files: Sequence[File], notes: list[str]) -> Iterator[_Process]:
+def _processes(files: Sequence[File]) -> Iterator[_Process]:
     parts = defaultdict[float, list[tuple[str, Table]]](list)
-    repeated = 0
     for name, table, _ in files:
         times: Column = table["started"] + table["time"]
         if len(older := table[np.isnan(times)]):
-            yield _Process(name, kept := _latest(older), -math.inf, -math.inf)
-            repeated += len(older) - len(kept)
+            yield _Process(name, _latest(older), -math.inf, -math.inf)
         starts: Column = table["started"]
         for started in np.unique(starts[np.isfinite(times)]).tolist():
             parts[started].append((name, table[starts == started]))
@@ -143,11 +135,6 @@ def _processes(files: Sequence[File], notes: list[str]) -> Iterator[_Process]:
         table = np.concatenate([part for _, part in found])
         table = _latest(table[np.argsort(table["time"], kind="stable")])
         yield _Process(found[0][0], table, started, table["time"][-1])
-    if repeated:
-        notes.append(
-            f"Left out {counted(repeated, 'record')} whose round comes again later in the same "
-            "file, as after a restart or where ranks share a file."
-        )
 
 
 def _latest(table: Table) -> Table:
@@ -199,19 +186,11 @@ def _agree(one: Table, other: Table) -> bool:
 
 
 def _mixed(runs: list[list[_Process]]) -> ValueError:
-    names = [sorted({each.file for each in run}) for run in runs]
-    texts = []
-    for run, files in zip(runs, names, strict=True):
-        last = run[-1].table[-1]
-        method = f"{last['method']}, {counted(last['workers'], 'worker')}, " * bool(last["method"])
-        texts.append(f"{listed(files, 3)} ({method}up to step {last['step']:,.0f})")
-    *others, (folder, *more) = [{Path(name).parent for name in files} for files in names]
-    is_apart = not more and not any(each.is_relative_to(folder) for each in chain(*others))
-    given = [str(folder)] if is_apart else names[-1]
-    remedy = f"give those of one, as in: consensus-opt report {shlex.join(given)}"
-    if {*names[-1]} & {*names[-2]}:
-        remedy = "let each run and each optimizer write a file of its own"
-    return ValueError(f"the records are of {len(runs)} runs: {'; '.join(texts[-4:])}; {remedy}")
+    texts = [listed(sorted({each.file for each in run}), 3) for run in runs]
+    return ValueError(
+        f"the records are of {len(runs)} runs: {'; '.join(texts[-4:])}; give the files of one, and "
+        "let each run and each optimizer write a file of its own"
+    )
 
 
 def _stitched(launches: list[list[_Process]], notes: list[str]) -> Run:
@@ -220,12 +199,6 @@ def _stitched(launches: list[list[_Process]], notes: list[str]) -> Run:
     repeated = 0
     for launch in launches:
         first = min((each.table[0] for each in launch), key=lambda record: record["round"])
-        method = _method_before(first["round"], parts[-1][1]) if parts else ""
-        if method not in ("", first["method"]) and not first["new_method"]:
-            notes.append(f"The steps before {first['step']:,.0f} used {method}, and are left out.")
-            parts = []
-            resumes = []
-            repeated = 0
         if parts:
             resumes.append(first["step"])
             repeated += max(0, max(table["round"][-1] for _, table in parts) + 1 - first["round"])
@@ -239,12 +212,11 @@ def _stitched(launches: list[list[_Process]], notes: list[str]) -> Run:
     ranks = _by_rank(parts)
     rounds = _each_round_once([*ranks.values()])
     _pool_step_times(rounds, [*ranks.values()])
+    # A job that resumes with another method names it in no record as new.
+    before, after = rounds["method"][:-1], rounds[1:]
+    is_unmarked = (before != "") & (after["method"] != before) & (after["new_method"] == "")
+    after["new_method"][is_unmarked] = after["method"][is_unmarked]
     return Run(ranks, rounds, resumes, notes)
-
-
-def _method_before(number: float, table: Table) -> str:
-    """Return the method of the last record before a round, or else of the first one."""
-    return str(table["method"][max(0, int(np.searchsorted(table["round"], number)) - 1)])
 
 
 def _pool_step_times(rounds: Table, tables: list[Table]) -> None:
@@ -263,20 +235,15 @@ def _pool_step_times(rounds: Table, tables: list[Table]) -> None:
 
 def _by_rank(parts: list[tuple[str, Table]]) -> dict[str, Table]:
     """Sort records by their rank; older ones take that of the newer ones in their file."""
-    numbered = defaultdict[int, list[Table]](list)
-    named = defaultdict[str, list[Table]](list)
     rank_of = {name: table["rank"][0] for name, table in parts}
+    labelled = defaultdict[str, list[Table]](list)
     for name, table in parts:
-        ranks = np.where(np.isnan(table["rank"]), rank_of[name], table["rank"])
-        if np.isnan(ranks).any():
-            named[name].append(table)
-            continue
+        ranks = np.nan_to_num(table["rank"], nan=rank_of[name])
         for rank in np.unique(ranks):
-            numbered[int(rank)].append(table[ranks == rank])
-    labelled = {f"rank {rank}": numbered[rank] for rank in sorted(numbered)}
-    are_distinct = len({Path(name).name for name in named}) == len(named)
-    labelled |= {Path(name).name if are_distinct else name: named[name] for name in named}
-    return {label: _each_round_once(tables) for label, tables in labelled.items()}
+            label = name if math.isnan(rank) else f"rank {rank:.0f}"
+            labelled[label].append(table[np.isclose(ranks, rank, rtol=0, equal_nan=True)])
+    in_order = sorted(labelled, key=lambda label: (len(label), label))  # 2 comes before 10
+    return {label: _each_round_once(labelled[label]) for label in in_order}
 
 
 def _each_round_once(tables: list[Table]) -> Table:

@@ -9,12 +9,11 @@ import numpy as np
 
 from consensus_opt.cli.report import distance, traffic, waiting
 from consensus_opt.cli.report.run import Run
-from consensus_opt.cli.report.words import counted, listed
+from consensus_opt.cli.report.words import listed
 from consensus_opt.cli.units import scaled
+from consensus_opt.rounds.monitoring.wording import counted
 
 _WIDTH, _INDENT = 88, 11
-_LAG = 3
-"""Rounds by which the files of a running job may differ."""
 
 
 def title(run: Run) -> str:
@@ -30,14 +29,13 @@ def title(run: Run) -> str:
 
 def report(run: Run, notes: list[str]) -> str:
     """Return the whole text; ``notes`` are those about the files."""
-    latest = run.of_last_method()
-    found = [*distance.findings(latest), traffic.finding(run), *waiting.findings(latest)]
-    notes = [*_method_changes(run), *notes]
-    open_to_user = [each for each in found if not (run.is_auto and each.topic == "Distance")]
-    advice = [each.advice for each in open_to_user if each.advice]
+    latest = run.since_last_change()
+    found = [distance.finding(latest), traffic.finding(run), *waiting.findings(latest)]
+    advice = [each.advice for each in found if each.advice]
     decisions = [("Decision", str(line)) for line in run.rounds["decision"] if line]
+    notes = [*_changes(run), *notes, *run.notes]
     blocks = [
-        [("Run", _summary(run)), *(("Note", note) for note in (*notes, *run.notes, *_gaps(run)))],
+        [("Run", _summary(run)), *(("Note", note) for note in notes)],
         decisions,
         [(each.topic, each.text) for each in found],
         [("Change", each) for each in advice or ["These figures suggest no change."]],
@@ -63,37 +61,16 @@ def _summary(run: Run) -> str:
     text += f" of {total:,.0f}" if total > 0 else ""
     if run.is_simulated:
         return f"{text}."
-    if not run.method:
-        files = counted(len(run.ranks), "file")
-        return f"{text}, in {files}. Its records name neither method nor rank."
     whose = listed([*run.ranks], 2) if len(run.ranks) <= 2 else f"{len(run.ranks):,} ranks"
     return f"{text}. The records come from {whose}."
 
 
-def _method_changes(run: Run) -> Iterator[str]:
-    changes = run.method_changes
-    if len(changes) and run.is_auto:
-        yield "The bytes below are those of the whole run, and all else is of its last method."
-    elif len(changes):
-        each = [f"to {change['new_method']} by step {change['step']:,.0f}" for change in changes]
-        yield (
-            f"The job began with {run.rounds['method'][0]}, and changed {listed(each)}. The bytes "
-            "below are those of the whole run, and all else is of its last method."
-        )
-
-
-def _gaps(run: Run) -> Iterator[str]:
-    """Say where workers came or went, and whose records end early."""
-    rounds, changes = run.rounds, run.changes
-    if len(changes):
-        each = [f"to {change['workers']:,.0f} at step {change['step']:,.0f}" for change in changes]
+def _changes(run: Run) -> Iterator[str]:
+    if len(methods := run.method_changes):
+        each = [f"to {change['new_method']} by step {change['step']:,.0f}" for change in methods]
+        yield f"The job began with {run.rounds['method'][0]}, and changed {listed(each)}."
+    if len(workers := run.changes):
+        each = [f"to {change['workers']:,.0f} at step {change['step']:,.0f}" for change in workers]
         yield f"The number of workers changed {listed(each)}. Each change renumbers the ranks."
-        return
-    ends = {label: table[-1] for label, table in run.ranks.items()}
-    short = [
-        f"{label} at step {end['step']:,.0f}"
-        for label, end in ends.items()
-        if end["round"] < rounds["round"][-1] - _LAG
-    ]
-    if short:
-        yield f"Some records end early: those of {listed(short)}."
+    if len(methods) or len(workers):
+        yield "The bytes below are those of the whole run, and all else is since the last change."

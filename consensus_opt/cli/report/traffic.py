@@ -1,7 +1,5 @@
 """The bytes of a run, beside those of an all-reduce of the gradients in every step."""
 
-import numpy as np
-
 from consensus_opt.cli.report.run import Run, steps_of
 from consensus_opt.cli.report.words import Finding, percent
 from consensus_opt.cli.units import scaled
@@ -23,11 +21,4 @@ def finding(run: Run) -> Finding:
     text = f"{sender(run).capitalize()} sent {scaled(sent, 'B')}"
     if ddp > 0:
         text += f", {percent(sent / ddp)} of the {scaled(ddp, 'B')} that DDP would have sent"
-    averaged = np.nansum(rounds["gradient_bytes"])
-    if averaged > len(np.unique(rounds["started"])) * rounds["ddp_step_bytes"].max():
-        text += (
-            f". That includes {scaled(averaged, 'B')} of gradients that were the same on all "
-            "workers: remove the all-reduce that the script still makes, or give each rank its own "
-            "batches"
-        )
     return Finding("Bytes", f"{text}. The log's summary also counts what is sent between rounds.")

@@ -12,11 +12,6 @@ class Finding(NamedTuple):
     advice: str = ""
 
 
-def counted(number: float, noun: str) -> str:
-    """Return "1 round" or "1,200 rounds"."""
-    return f"{number:,.0f} {noun}{'s' * bool(number != 1)}"
-
-
 def percent(share: float) -> str:
     """Return a share with the digits that its size needs: "45%", "3.2%", "0.94%"."""
     return f"{share:,.0%}" if share >= 0.1 else f"{100 * round(share, 5):.2g}%"

@@ -14,7 +14,8 @@ from consensus_opt.methods.steering import Steering
 from consensus_opt.methods.steering_state import Reading
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.flight import Flight
-from consensus_opt.rounds.monitoring import data_skew, gradient_sample, idle_settings, unaveraged
+from consensus_opt.rounds.monitoring import data_skew, gradient_sample, unaveraged
+from consensus_opt.rounds.monitoring.job import one_worker_warning
 from consensus_opt.rounds.monitoring.own_saves import OwnSaves
 from consensus_opt.rounds.monitoring.risks import Risk, ends, may_fall_back
 from consensus_opt.rounds.monitoring.run_log import RunLog
@@ -71,12 +72,11 @@ class Monitor:
         self._norms = unaveraged.norms(context) if self.checks_unaveraged else {}
         self._limited = state.steering.limited
         self.start_log(context, state)
-        idle_settings.check_workers(context)
         self.saves.start(context)
-        idle_settings.check_period(context, state, context.total_steps or self.expected_steps)
+        _check_period(context, state, context.total_steps or self.expected_steps)
 
     def start_log(self, context: Context, state: State, advice: str = "") -> None:
-        """Print the start line with this advice, unless it has been printed."""
+        """Print the start line with this advice, and warn of a single worker; each only once."""
         x = context.participants(state.moved).x
         self.log.start(
             context.job,
@@ -86,6 +86,8 @@ class Monitor:
             dense_bytes=context.gradient_bytes(x),
             is_resumed=state.rounds > 0,
         )
+        if not context.is_elastic and (warning := one_worker_warning(context.job, context.spell)):
+            context.diagnostics.warn_once("one worker", warning)
 
     def change_method(self, context: Context, state: State) -> None:
         """Go on under a new method, and forget what was measured of the old one."""
@@ -173,6 +175,21 @@ class Monitor:
             context.diagnostics.risks.add(Risk.DATA)
         if state.steering.limited >= _PATIENCE and _has_default_limit(context):
             context.diagnostics.risks.add(Risk.DISTANCE)
+
+
+def _check_period(context: Context, state: State, steps: int | None) -> None:
+    """Warn if training ends before its first round."""
+    if steps is None or state.rounds or context.transport.size == 1:
+        return
+    period, timing = state.period, context.method.timing
+    first = timing.next_round(period.last_round, period.agreed_lr, context.total_steps)
+    if first > steps and not timing.uses_lr:
+        context.diagnostics.warn_once(
+            "period",
+            f"the first round is due at step {first}, and training has {steps} steps, so each "
+            f"worker trains alone; choose a shorter period, as in "
+            f"{context.spell('period', max(1, steps // 10))}",
+        )
 
 
 def _has_default_limit(context: Context) -> bool:

@@ -318,8 +318,10 @@ class RunLog:
         self._recorded_steps = self._steps
         without_waits = max(0.0, (record.seconds or 0.0) - (record.idle_seconds or 0.0))
         self._computed += steps * record.slowest_step if record.slowest_step else without_waits
-        if not is_by_time:
-            self._print(logging.WARNING, self._stragglers.add(record, steps))
+        worker, fastest, slowest = record.slowest_rank, record.fastest_step, record.slowest_step
+        if worker is not None and fastest and slowest and not is_by_time:
+            text = self._stragglers.add(worker, self._job.ranks_per_worker, fastest, slowest, steps)
+            self._print(logging.WARNING, text)
 
     def _take_traffic(self) -> int:
         """Return the worker's bytes that no log has counted yet; stacked workers send none."""

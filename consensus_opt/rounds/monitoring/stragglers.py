@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord
 
-SLOW, NOISE = 1.3, 0.005
+_SLOW, _NOISE = 1.3, 0.005
 """Step times are uneven if they differ by more than this factor, and by these seconds more."""
 _MOSTLY, _ROUNDS = 10, 12
 """A straggler is the slowest worker in this many of the latest so many rounds."""
@@ -15,7 +15,7 @@ _LEAST_COST = 1.0
 
 
 class Stragglers:
-    """Follows the records of one optimizer."""
+    """Follows the records of one optimizer, for its log or for ``consensus-opt report``."""
 
     def __init__(self) -> None:
         self._latest: deque[int | None] = deque(maxlen=_ROUNDS)  # None for even step times
@@ -27,20 +27,20 @@ class Stragglers:
         """The seconds for which the fastest worker has waited for those that were named."""
         return sum(self._costs[worker] for worker in self._named)
 
-    def add(self, record: RoundRecord, steps: int) -> str:
-        """Return a warning if these steps complete the evidence against a worker, once for each."""
-        worker, fastest, slowest = record.slowest_rank, record.fastest_step, record.slowest_step
-        if worker is None or not (fastest and slowest):
-            return ""
-        is_late = slowest > SLOW * fastest + NOISE
+    def add(self, worker: int, ranks: float, fastest: float, slowest: float, steps: float) -> str:
+        """Count steps in which this worker of so many ranks was the slowest; warn once of each."""
+        is_late = slowest > _SLOW * fastest + _NOISE
         self._latest.append(worker if is_late else None)
         self._costs[worker] += is_late * steps * (slowest - fastest)
         is_certain = self._latest.count(worker) >= _MOSTLY and self._costs[worker] >= _LEAST_COST
         if worker in self._named or not (is_late and is_certain):
             return ""
         self._named.add(worker)
+        name = f"Rank {worker}" if ranks == 1 else f"Worker {worker}"
+        if ranks > 1:
+            name += f" (ranks {worker * ranks:.0f} to {(worker + 1) * ranks - 1:.0f})"
         return (
-            f"{name_worker(worker, record.ranks_per_worker or 1).capitalize()} is slow: it "
+            f"{name} is slow: it "
             f"computes a step in {slowest:.3g} s, and the fastest worker in {fastest:.3g} s. That "
             f"costs the job up to {1 - fastest / slowest:.0%} of its time. Look at that machine's "
             "other jobs, its clock rates and its data loader, and at the size of its batches."
@@ -55,10 +55,3 @@ def with_step_times(record: RoundRecord, of_workers: Mapping[int, float]) -> Rou
         slowest_step=max(of_workers.values(), default=None),
         slowest_rank=max(of_workers, key=of_workers.__getitem__, default=None),
     )
-
-
-def name_worker(worker: int, ranks: float) -> str:
-    """Return how the user finds a worker of so many ranks."""
-    if ranks > 1:
-        return f"worker {worker} (ranks {worker * ranks:.0f} to {(worker + 1) * ranks - 1:.0f})"
-    return f"rank {worker}" if ranks == 1 else f"worker {worker}"

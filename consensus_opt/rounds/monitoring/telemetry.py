@@ -63,7 +63,7 @@ class RoundRecord:
         budget: Under ``max_bytes="link"``, the bytes that a worker can hide behind a step.
         bandwidth: The bytes per second of a worker, from which that budget follows.
         round_trip: The seconds that a header takes, from which it follows too.
-        decision: In the first record after a decision of ``auto()``, its line in the log.
+        decision: In the first record after a decision of ``auto()``, its line with all figures.
     """
 
     step: int

@@ -34,18 +34,6 @@ link.gather_numbers = late
 sys.exit(main(["check", "{PATIENT}"]))
 """
 """`check` on busy nodes: the second rank of each leaves every barrier late."""
-NO_NODE = f"""
-import sys
-from consensus_opt.backends import process_groups
-from consensus_opt.cli import main
-
-def refuse(*_):
-    raise RuntimeError("no socket")
-
-process_groups.detached = refuse
-sys.exit(main(["check", "--engine=mpi", "{PATIENT}"]))
-"""
-"""`check` on a node whose gloo groups fail."""
 LISTENING = """
 import psutil
 from consensus_opt.backends.launcher import place
@@ -85,7 +73,6 @@ def test_each_launcher_starts_it(launcher: str, arguments: str, backend: str) ->
     shown = launchers.run(launcher, 2, "consensus_opt", line, 200).checked().output
     assert shown.count(f"All 2 ranks met, over {backend}.") == 1
     assert "ranks [0, 1]" in shown
-    assert "Inside a node: an all-reduce over gloo works." in shown
     assert "Between nodes" not in shown
 
 
@@ -124,10 +111,8 @@ def test_on_a_long_link_it_finds_slow_start_and_a_small_buffer() -> None:
         "tcp_slow_start_after_idle=0",
         'tcp_wmem="4096 16384 4194304"',
     ]
-    (latency,) = re.findall(r"--latency (\S+)", shown)
+    (latency,) = re.findall(r"latency (.+?s)\.", shown)
     assert round(0.1 / units.duration(latency)) == 2, "a latency is one way"
-    (command,) = re.findall(r"consensus-opt (plan .*--latency .*500ms)", shown, re.S)
-    assert main(command.replace("\\", "").split()) == 0
 
 
 def test_the_store_listens_only_where_the_ranks_look_for_it() -> None:
@@ -180,14 +165,6 @@ def test_a_wrong_interface_is_named_with_its_cure() -> None:
         assert run.status == 1
         assert "Chosen: GLOO_SOCKET_IFNAME=none0" in run.output
         assert "export GLOO_SOCKET_IFNAME=" in run.output
-
-
-@pytest.mark.mpi
-def test_a_node_that_cannot_connect_is_named_with_its_cure() -> None:
-    run = launchers.execute(["mpirun", "-n", "2", sys.executable, "-c", NO_NODE], 200)
-    assert run.status == 1
-    assert run.output.count("the ranks of a node cannot connect: rank 0 fails in gloo: no") == 2
-    assert run.output.count("ulimit -n") == 2
 
 
 def test_alone_it_says_how_to_start_it(capsys: pytest.CaptureFixture[str]) -> None:

@@ -87,7 +87,6 @@ def test_gradients_that_are_still_averaged_count_as_sent(tmp_path: Path) -> None
         assert found["link_bytes"] >= found["bytes_sent"]
         assert f"{found['link_bytes'] / found['ddp_bytes']:.1%} of DDP's" in found["log"][-1]
         text = traffic.finding(run.join([files.read(tmp_path / f"{method} {how}")])).text
-        assert ("of gradients that were the same" in text) == bool(share)
         if share == 1:
             assert float(text.split("%")[0].rpartition(" ")[2]) >= 100, text
 

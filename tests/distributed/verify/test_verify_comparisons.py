@@ -59,6 +59,7 @@ def check(monkeypatch: pytest.MonkeyPatch, simulations: dict[bool, list[Tensor]]
         return local_steps.check(job, train, local_steps.CONTROLLED.method)
 
     monkeypatch.setattr(local_steps, "simulate", lambda task, *_: simulated(task, False))
+    monkeypatch.setattr(local_steps, "compare_histories", lambda *_: "")  # there is only one rank
     return compare
 
 
@@ -91,7 +92,7 @@ def with_last_bit_of_rank_3(rank: int) -> str:
         return Trained([seen])
 
     job = replace(VerifyJob(GPU, 60), world=TorchTransport(), replica_size=2)
-    return local_steps.check(job, local_steps.comparing_nodes(train), local_steps.CONTROLLED.method)
+    return local_steps.check(job, train, local_steps.CONTROLLED.method)
 
 
 def test_the_ranks_of_a_node_may_not_differ_in_the_last_bit() -> None:

@@ -148,7 +148,8 @@ def test_help_cuts_no_description_short_and_explains_each_option(
     assert main(["--help"]) == 0
     assert "..." not in capsys.readouterr().out.partition("Commands:")[2]
     parameters = [each for sub in command.commands.values() for each in sub.params]
-    assert [each for each in parameters if isinstance(each, click.Option) and not each.help] == []
+    shown = [each for each in parameters if isinstance(each, click.Option) and not each.hidden]
+    assert [each for each in shown if not each.help] == []
 
 
 # doctor

@@ -5,6 +5,7 @@ import re
 import shlex
 from collections.abc import Callable
 from dataclasses import replace
+from operator import itemgetter
 from textwrap import dedent
 
 import pytest
@@ -17,11 +18,10 @@ from benchmarks.step_cost.models import MODELS
 from consensus_opt import Method, controlled_streaming, quantized_gradients
 from consensus_opt.cli import main, units
 from consensus_opt.cli.advice import advise
-from consensus_opt.cli.cluster import Cluster
+from consensus_opt.cli.cluster import BASELINES, Cluster
 from consensus_opt.prefix.options import read_method
 
 PARAMS = 10**8
-ZERO = {"engine": "deepspeed", "is_sharded": True}
 
 
 def cluster(link: float, nodes: int = 2, gpus: int = 8, engine: str = "torch") -> Cluster:
@@ -48,8 +48,6 @@ def code(text: str) -> str:
         (cluster(10, engine="horovod"), "Use controlled_streaming():"),
         (cluster(10, engine="mpi"), "Use controlled_streaming():"),
         (cluster(4, engine="deepspeed"), "Use quantized_gradients():"),
-        (replace(cluster(4), **ZERO), "Use quantized_gradients():"),
-        (replace(cluster(10), **ZERO), "Use controlled_streaming():"),
         (cluster(0.8, engine="horovod"), "Stay with Horovod's all-reduce, and send gradients in"),
         (cluster(0.25, engine="deepspeed"), "Use quantized_gradients():"),
         (cluster(0.1, engine="deepspeed"), "Stay with DeepSpeed's all-reduce: nothing"),
@@ -67,16 +65,15 @@ def said(where: Cluster, optimizer: str | None = None) -> str:
     return " ".join(advise(where, PARAMS, 1.0, optimizer).split())
 
 
-@pytest.mark.parametrize("is_elastic", [False, True])
 @pytest.mark.parametrize(
     ("nodes", "link", "arguments"), [(2, 16, "max_exchanges=0"), (4, 16, ""), (4, 200, "")]
 )
 def test_sgd_gets_no_higher_tolerance_and_is_told_the_cost(
-    nodes: int, link: int, arguments: str, is_elastic: bool
+    nodes: int, link: int, arguments: str
 ) -> None:
-    shown = said(replace(cluster(link, nodes), is_elastic=is_elastic), "sgd")
+    shown = said(cluster(link, nodes), "sgd")
     assert f"Use controlled_streaming({arguments}):" in shown
-    assert ("If you cannot risk that, use quantized_gradients()" in shown) != is_elastic
+    assert "If you cannot risk that, use quantized_gradients()" in shown
     assert "One run lost 1.7 points of accuracy" in shown
 
 
@@ -94,31 +91,10 @@ def test_a_far_link_gets_low_rank_messages_with_adam(nodes: int, link: int, shar
 
 
 def test_lars_never_streams() -> None:
-    shown = said(cluster(48), "LARS")
+    shown = said(cluster(48), "lars")
     assert "Use quantized_gradients():" in shown
     assert "controlled_streaming" not in shown
     assert "stay identical, because local steps end far above DDP's loss with LARS" in shown
-    assert "Stay with DDP, and send" in said(replace(cluster(48), is_elastic=True), "LARS")
-
-
-@pytest.mark.parametrize(
-    ("allowed", "refused", "reason"),
-    [
-        ("", "--elastic", "same ranks"),
-        ("--engine horovod", "--elastic", "same ranks"),
-        ("--engine deepspeed --optimizer muon", "--sharded", "Muon under ZeRO"),
-    ],
-)
-def test_quantized_gradients_are_not_advised_where_they_are_refused(
-    allowed: str, refused: str, reason: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    line = f"plan --nodes 2 --gpus 8 --params 100M --step-time 1s --bandwidth 1.8Gbit {allowed}"
-    assert main(line.split()) == 0
-    assert "Use quantized_gradients():" in capsys.readouterr().out
-    assert main([*line.split(), refused]) == 0
-    shown = " ".join(capsys.readouterr().out.split())
-    assert shown.count("quantized_gradients") == 1
-    assert re.search(rf"quantized_gradients\(\) is left out: [^.]*{reason}", shown)
 
 
 @pytest.mark.parametrize("command", ["check", "plan --nodes 1 --bandwidth 1Gbit --step-time 1s"])
@@ -138,33 +114,6 @@ def test_the_lines_give_the_method(engine: str, link: int, method: Callable[[], 
     assert script["optimizer"].method == method()
     assert 'replica_size="node"' in lines
     assert len(lines.splitlines()) == 2, "released programs pick out the import and the assignment"
-
-
-@pytest.mark.parametrize(
-    ("options", "status", "text"),
-    [
-        ("--bandwidth 2Gbit", 0, "fsdp.consensus(model, optimizer, controlled_streaming("),
-        ("--bandwidth 2Gbit --engine deepspeed", 0, "Rounds go over gloo"),
-        ("--bandwidth 50Gbit", 0, "fsdp.consensus(model, optimizer, quantized_gradients(), mesh)"),
-        ("--bandwidth 200Gbit", 0, "Stay with HSDP, and send gradients in fp16"),
-        ("--bandwidth 2Gbit --engine mpi", 2, "--sharded is for FSDP and ZeRO"),
-    ],
-)
-def test_a_sharded_model_gets_its_own_baseline_and_code(
-    options: str, status: int, text: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    line = f"plan --nodes 4 --gpus 8 --params 7B --step-time 2s --sharded {options}"
-    assert main(line.split()) == status
-    shown = " ".join("".join(capsys.readouterr()).split())
-    assert text in shown
-    assert "DDP" not in shown
-
-
-@pytest.mark.parametrize("engine", ["torch", "deepspeed"])
-def test_advice_to_quantize_names_the_method_for_an_offloaded_optimizer(engine: str) -> None:
-    shown = said(cluster(4, engine=engine))
-    assert "Use quantized_gradients():" in shown
-    assert ("offloaded optimizer needs controlled_streaming()" in shown) == (engine == "deepspeed")
 
 
 @pytest.mark.parametrize(
@@ -197,8 +146,7 @@ def test_an_all_reduce_takes_the_time_of_the_ring_algorithm() -> None:
     ("changes", "verdict"),
     [
         ("--bandwidth 1Gbit", "Use controlled_streaming()"),
-        ("--bandwidth 1Gbit --elastic", "Use controlled_streaming("),
-        ("--bandwidth 10Gbit", "Use quantized_gradients()"),
+        ("--bandwidth 10Gbit --cpu", "Use quantized_gradients()"),
         ("--bandwidth 25Gbit", "Stay with DDP, and send gradients in fp16"),
         ("--bandwidth 100Gbit", "Stay with DDP: nothing"),
     ],
@@ -206,7 +154,7 @@ def test_an_all_reduce_takes_the_time_of_the_ring_algorithm() -> None:
 def test_resnet_50_stays_with_its_all_reduce_where_rounds_cost_more(
     changes: str, verdict: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    line = f"plan --nodes 8 --gpus 8 --params 25.6M --step-time 70ms --optimizer sgd {changes}"
+    line = f"plan --nodes 8 --gpus 8 --params 25.6M --step-time 70ms --optimizer SGD {changes}"
     assert main(line.split()) == 0
     assert f"\n{verdict}" in capsys.readouterr().out
 
@@ -227,33 +175,18 @@ def test_long_times_are_in_minutes_and_hours(seconds: float, text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("where", "options"),
-    [
-        (cluster(4), []),
-        (cluster(10, engine="horovod"), []),
-        (cluster(48, engine="deepspeed"), []),
-        (cluster(300), []),
-        (replace(cluster(4), is_sharded=True), ["--replica-size", "8"]),
-    ],
+    "where",
+    [cluster(4), cluster(10, engine="horovod"), cluster(48, engine="deepspeed"), cluster(300)],
 )
-def test_the_prefix_names_the_recommended_method(where: Cluster, options: list[str]) -> None:
+def test_the_prefix_names_the_recommended_method(where: Cluster) -> None:
     shown = advise(where, PARAMS, 1.0)
     (recommended,) = re.findall(r"^Use (.*?):", shown, re.M)
     (line,) = re.findall(r"^\$ consensus-opt run --method (.*) -- COMMAND$", shown, re.M)
-    method, *others = shlex.split(line)
+    (method,) = shlex.split(line)
     assert read_method(method) == read_method(recommended)
-    assert others == options
 
 
-@pytest.mark.parametrize(
-    "where",
-    [
-        cluster(0.8),
-        cluster(10, engine="mpi"),
-        replace(cluster(10), is_elastic=True),
-        replace(cluster(10), is_sharded=True),
-    ],
-)
+@pytest.mark.parametrize("where", [cluster(0.8), cluster(10, engine="mpi")])
 def test_there_is_no_prefix_where_it_would_have_no_effect(where: Cluster) -> None:
     assert "consensus-opt run" not in advise(where, PARAMS, 1.0, "muon")
 
@@ -275,7 +208,6 @@ def bounds(where: Cluster, params: int = PARAMS, step: float = 1.0) -> dict[str,
         (cluster(40), [40.33, 20.33, 5.65, 1.325, 1.325, 1, 1]),
         (cluster(4, engine="mpi"), [5, 1, 1, 1]),
         (cluster(4, engine="deepspeed"), [5, 3, 1, 1, 1]),
-        (replace(cluster(4), **ZERO), [7, 5, 1, 1, 1]),
     ],
 )
 def test_a_bound_is_bytes_over_bandwidth_less_what_can_overlap(
@@ -289,9 +221,9 @@ def test_no_step_on_the_simulated_gpu_is_below_its_bound() -> None:
     runs = store.read(report.KEPT.with_name("step_cost.json"))
     assert len(runs) == 36
     for run in runs:
-        where = Cluster(**run["link"])
+        where = Cluster(*itemgetter("nodes", "gpus", "bandwidth", "latency", "engine")(run["link"]))
         found = bounds(where, values(MODELS[run["model"]].shapes), run["one node"])
-        assert found[where.baseline_name] <= 1.02 * run["fp32"], run
+        assert found[BASELINES[where.engine]] <= 1.02 * run["fp32"], run
         assert found["quantized_gradients()"] <= 1.02 * run["quantized"], run
 
 
@@ -305,12 +237,7 @@ def test_no_round_is_shorter_than_the_round_trip() -> None:
     assert "takes at least 4.2 s" in said(replace(horovod, nodes=4, through_horovod=True))
 
 
-@pytest.mark.parametrize(("name", "text"), [("AdamW", "With Adam"), ("muon", "With Muon")])
+@pytest.mark.parametrize(("name", "text"), [("adamw", "With Adam"), ("muon", "With Muon")])
 def test_the_loss_is_that_of_the_optimizers_kind(name: str, text: str) -> None:
     assert f"{text}, this method ended up to" in said(cluster(10), name)
     assert "our benchmarks do not vouch for local steps" in said(cluster(10), "lion")
-
-
-def test_a_cpu_gets_no_advice_on_nccl() -> None:
-    assert "NCCL" in said(cluster(4))
-    assert "NCCL" not in said(replace(cluster(4), on_cpus=True))

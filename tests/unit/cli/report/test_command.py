@@ -89,10 +89,10 @@ def test_the_curves_are_the_records() -> None:
 
 def test_many_ranks_share_a_legend_entry_and_the_straggler_has_its_own() -> None:
     slow = {"workers": 8, "ranks_per_worker": 2, "slowest_step": 0.2, "slowest_rank": 3}
-    ranks = [by_formula(range(1, 9), m, idle=0.4 * (m // 2 != 3), **slow) for m in range(16)]
+    ranks = [by_formula(range(1, 13), m, idle=0.4 * (m // 2 != 3), **slow) for m in range(16)]
     axes = panels(write(Path("rounds.jsonl"), *ranks))["Share"]
     entries = [entry.get_text() for entry in axes.get_legend().get_texts()]
-    assert entries == ["one rank each", "worker 3\n(ranks 6 to 7), straggler"]
+    assert entries == ["one rank each", "rank 6, straggler", "rank 7, straggler"]
     assert sorted(line.get_ydata()[0] for line in axes.lines) == [0] * 2 + [0.5] * 14
 
 

@@ -82,11 +82,11 @@ def test_of_two_runs_in_one_file_the_last_is_shown(tmp_path: Path) -> None:
     assert "leaves out 1 earlier run" in said(path)
 
 
-def test_a_resume_with_another_method_leaves_the_first_one_out(tmp_path: Path) -> None:
+def test_a_resume_with_another_method_is_a_change_of_method(tmp_path: Path) -> None:
     later = by_formula([11, 12], started=2e9, method="diloco")
     text = said(write(tmp_path / "rounds.jsonl", by_formula(TEN), later))
-    assert "diloco, 2 workers: 2 rounds" in text
-    assert "The steps before 44 used local_sgd" in text
+    assert "diloco, 2 workers: 12 rounds" in text
+    assert "began with local_sgd, and changed to diloco by step 44" in text
 
 
 def test_ranks_may_share_a_file_and_differ_in_length_and_clock(tmp_path: Path) -> None:
@@ -94,7 +94,6 @@ def test_ranks_may_share_a_file_and_differ_in_length_and_clock(tmp_path: Path) -
     shared = write(tmp_path / "all", chain(*zip(first, second, strict=False)), first[5:])
     assert said(shared) == said(write(tmp_path / "0", first), write(tmp_path / "1", second))
     assert "10 rounds" in said(shared)
-    assert "end early: those of rank 1 at step 20." in said(shared)
 
 
 def test_in_an_elastic_job_a_node_changes_its_rank(tmp_path: Path) -> None:
@@ -120,12 +119,10 @@ def test_in_an_elastic_job_a_node_changes_its_rank(tmp_path: Path) -> None:
     ],
     ids=str,
 )
-def test_files_of_two_runs_are_refused_with_the_command_for_one(
-    other: dict[str, float], tmp_path: Path
-) -> None:
+def test_files_of_two_runs_are_refused_by_name(other: dict[str, float], tmp_path: Path) -> None:
     write(tmp_path / "a" / "rounds.jsonl", by_formula(TEN))
     write(tmp_path / "b" / "rounds.jsonl", by_formula(TEN, **other))
-    with pytest.raises(ValueError, match=f"of 2 runs: .*consensus-opt report {tmp_path / 'b'}$"):
+    with pytest.raises(ValueError, match=r"of 2 runs: .*a/rounds.jsonl; .*b/rounds.jsonl; give"):
         said(tmp_path)
 
 
@@ -164,7 +161,6 @@ def test_older_records_count_each_round_once(tmp_path: Path) -> None:
     for repeated in [*OLD[:9], *OLD[5:]], [*chain(*zip(OLD, OLD, strict=True))]:
         (path := tmp_path / "rounds.jsonl").write_text("".join(repeated))
         assert "12 rounds" in said(path)
-        assert f"Left out {len(repeated) - 12} records" in said(path)
 
 
 def test_a_run_may_be_resumed_by_a_newer_release(tmp_path: Path) -> None:

@@ -26,17 +26,17 @@ NOTHING, TWENTY = "Change: These figures suggest no change.", range(1, 21)
             co.gossip_sgd("ring"),
             ["measured no distance", "114% of"],
         ),  # 2 for 14 / 8
-        (co.quantized_gradients(), ["the same gradients", "quantization error was"]),
+        (co.quantized_gradients(), ["quantization error was"]),
         (co.quantized_gradients(8), ["quantization error was", "26% of"]),  # 8.25 of 32 bits
-        (co.streaming(), ["No target was set", "25% of"]),
-        (co.controlled_streaming(share=0.25), ["No target was set"]),
+        (co.streaming(), ["distance was", "25% of"]),
+        (co.controlled_streaming(share=0.25), ["distance was"]),
         (co.controlled_streaming(target=3), ["of the target"]),
-        (co.consensus_control("ring", 0.1), ["no round was more"]),
-        (co.consensus_control("ring", math.inf), ["No target was set"]),
+        (co.consensus_control("ring", 0.1), ["and its target 0.1."]),
+        (co.consensus_control("ring", math.inf), ["distance was"]),
         (co.consensus_control("ring", during=(0.9, 1)), ["measured no distance"]),
-        (co.dppf(2, lam=0.5), ["pushed in 100% of the rounds", "and its target"]),
-        (co.dppf(2, stream=True), ["DPPF pushed in"]),
-        (co.dppf(2, topology="ring"), ["DPPF pushed in"]),
+        (co.dppf(2, lam=0.5), ["radius was", "and its target"]),
+        (co.dppf(2, stream=True), ["radius was"]),
+        (co.dppf(2, topology="ring"), ["radius was"]),
     ],
     ids=lambda each: getattr(each, "name", ""),
 )
@@ -61,25 +61,11 @@ def test_the_limit_that_holds_control_back_is_named(
     method: co.Method, limit: str, tmp_path: Path
 ) -> None:
     text = said(write(tmp_path / "rounds.jsonl", simulated(method, total_steps=40)))
-    assert f"times its target; raise the limit {limit}." in text
+    assert f"worse than DDP's; raise the limit {limit}." in text
 
 
-def test_dppf_that_never_pushed_is_told_of_total_steps_unless_it_has_them(tmp_path: Path) -> None:
-    records = simulated(co.dppf(2))
-    for path in (
-        write(tmp_path / "a", records),
-        SAMPLES / "0.1.0" / "dppf_without_total_steps.jsonl",
-    ):
-        assert "DPPF pushed in 0% of the rounds" in said(path)
-        assert "Change: Pass total_steps=" in said(path)
-    assert NOTHING in said(write(tmp_path / "b", [replace(r, total_steps=9999) for r in records]))
-
-
-def test_a_distance_that_is_not_finite_is_dated(tmp_path: Path) -> None:
-    records = simulated(co.streaming(), 10)
-    records[6:] = [replace(record, distance=math.nan) for record in records[6:]]
-    text = said(write(tmp_path / "rounds.jsonl", records))
-    assert "NaN or infinite in 4 rounds, first at step 7." in text
+def test_older_records_of_dppf_that_never_pushed_have_no_radius_to_reach() -> None:
+    assert "and its target 0." in said(SAMPLES / "0.1.0" / "dppf_without_total_steps.jsonl")
 
 
 def two_ranks(folder: Path, waits: tuple[float, float], **fields: Any) -> Path:
@@ -95,17 +81,17 @@ def test_ddp_is_not_charged_for_a_round_after_the_last_step(tmp_path: Path) -> N
 
 def test_waiting_for_a_straggler_is_not_blamed_on_the_link(tmp_path: Path) -> None:
     two_ranks(tmp_path, (0.4, 0.0), seconds=0.8, slowest_step=0.2, slowest_rank=1)
-    assert "from 0% of the time on rank 1 to 50% on rank 0." in said(tmp_path)
+    assert "took 0% of the time on rank 1, and up to 50% on rank 0." in said(tmp_path)
     for given in tmp_path, tmp_path / "0.jsonl", tmp_path / "1.jsonl":
-        assert "Rank 1 was late in 100% of the rounds. A local step took 200 ms" in said(given)
-        assert said(given).count("Change:") == said(given).count("Look at the node of rank 1") == 1
+        assert "Rank 1 is slow: it computes a step in 0.2 s" in said(given)
+        assert said(given).count("Change:") == said(given).count("replace the slow machine") == 1
 
 
 def test_a_straggler_and_a_slow_link_are_told_apart(tmp_path: Path) -> None:
     two_ranks(tmp_path, (0.6, 0.2), seconds=1.0, slowest_step=0.2, slowest_rank=1)
     for given in tmp_path, tmp_path / "0.jsonl":
         assert "Waiting for exchanges takes 20% of the time;" in said(given)
-        assert "Look at the node of rank 1" in said(given)
+        assert "replace the slow machine" in said(given)
 
 
 def test_a_straggler_for_which_nobody_waits_needs_no_change(tmp_path: Path) -> None:
@@ -117,7 +103,7 @@ def test_a_straggler_for_which_nobody_waits_needs_no_change(tmp_path: Path) -> N
 def test_a_slowest_rank_that_changes_is_no_straggler(tmp_path: Path) -> None:
     records = by_formula(TWENTY, idle=0.2, slowest_step=0.2)
     text = said(write(tmp_path / "0", [replace(r, slowest_rank=r.round % 2) for r in records]))
-    assert "No single rank" in text
+    assert "Straggler: These rounds show none." in text
     assert NOTHING in text
 
 
@@ -127,7 +113,7 @@ def test_under_gossip_a_straggler_further_away_takes_the_files_of_others(tmp_pat
     far = write(tmp_path / "2", by_formula(TWENTY, 2, slowest_step=0.2, slowest_rank=3, **ring))
     assert "none among the neighbours" in said(near)
     assert "Change: Record and give the files of all ranks." in said(near)
-    assert "Look at the node of rank 3" in said(near, far)
+    assert "Rank 3 is slow" in said(near, far)
     assert "Waiting for exchanges" not in said(near) + said(near, far)
 
 
@@ -150,9 +136,14 @@ def test_older_records_say_what_they_lack() -> None:
     text = said(SAMPLES / "0.2.0" / "local_sgd")
     assert "sent 72 kB." in text  # 12 x 3 / 2 x 4,000 bytes
     assert "no wall time" in text
-    assert "Straggler: Worker 1 was late in 100% of the rounds." in text
     assert NOTHING in said(SAMPLES / "0.2.0" / "streaming.jsonl")
-    assert "with a target of 0.0001" in said(SAMPLES / "0.1.0" / "consensus_control.jsonl")
+    assert "and its target 0.0001" in said(SAMPLES / "0.1.0" / "consensus_control.jsonl")
+
+
+def test_older_records_name_a_straggler_that_has_cost_a_second(tmp_path: Path) -> None:
+    older = (SAMPLES / "0.2.0" / "local_sgd" / "rounds-0.jsonl").read_text()
+    (path := tmp_path / "rounds.jsonl").write_text(older.replace('_step": 0.0', '_step": 0.'))
+    assert "Straggler: Worker 1 is slow" in said(path)
 
 
 def test_in_older_records_only_max_exchanges_can_hold_control_back(tmp_path: Path) -> None:
@@ -161,14 +152,6 @@ def test_in_older_records_only_max_exchanges_can_hold_control_back(tmp_path: Pat
     assert "raise the limit max_exchanges=2" in said(path)
 
 
-@pytest.mark.parametrize("steps", [1, 2])
-def test_one_step_of_averaged_gradients_is_no_fault(steps: int, tmp_path: Path) -> None:
-    first, *later = by_formula(TWENTY)
-    first = replace(first, gradient_bytes=steps * first.ddp_step_bytes)
-    text = said(write(tmp_path / "run.jsonl", [first], later))
-    assert ("remove the all-reduce" in text) == (steps == 2)
-
-
 def test_under_auto_a_straggler_still_gets_its_advice(tmp_path: Path) -> None:
     slow = {"seconds": 0.8, "slowest_step": 0.2, "slowest_rank": 1, "decision": "It chooses."}
-    assert "Look at the node of rank 1" in said(two_ranks(tmp_path, (0.4, 0.0), **slow))
+    assert "replace the slow machine" in said(two_ranks(tmp_path, (0.4, 0.0), **slow))

@@ -1,6 +1,5 @@
 """The sentences of the summary, the warning of a slow machine, and the count of a link's bytes."""
 
-from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -8,10 +7,7 @@ import torch
 
 from consensus_opt.backends import traffic
 from consensus_opt.rounds.monitoring import summary
-from consensus_opt.rounds.monitoring.stragglers import Stragglers, with_step_times
-from tests.unit.cli.report.records import by_formula
-
-(RECORD,) = by_formula([1])
+from consensus_opt.rounds.monitoring.stragglers import Stragglers
 
 
 def test_ddp_takes_its_forward_passes_and_its_messages_or_else_its_computation() -> None:
@@ -43,8 +39,11 @@ def test_a_distance_far_above_its_target_gets_advice() -> None:
 
 
 def warnings_of(rounds: list[dict[int, float]], ranks: int = 1) -> list[str]:
-    stragglers, record = Stragglers(), replace(RECORD, ranks_per_worker=ranks)
-    texts = [stragglers.add(with_step_times(record, times), steps=1) for times in rounds]
+    stragglers = Stragglers()
+    texts = [
+        stragglers.add(max(each, key=each.get), ranks, min(each.values()), max(each.values()), 1)
+        for each in rounds
+    ]
     return [text for text in texts if text]
 
 
