@@ -44,12 +44,14 @@ class Offer(NamedTuple):
         rows: Returns this worker's own weights, as vectors.
         base: Returns the values that all workers had in common in this turn, or None.
         statistics: This rank's running statistics in one vector, if there are any.
+        is_coarse: Whether the link is so slow that the weights are sent in fewer bits.
     """
 
     turn: int
     rows: Callable[[], list[Tensor]]
     base: Callable[[], list[Tensor] | None]
     statistics: Tensor | None
+    is_coarse: bool
 
 
 class Mean(NamedTuple):
@@ -194,8 +196,9 @@ class MeanOnRequest:
                 return b""
             is_same_base = turn == offer.turn and not self._has_base_moved
             with self._beside_training():
-                base = offer.base()
-                return remainders.encode(offer.rows(), base, is_same_base) if base else b""
+                if not (base := offer.base()):
+                    return b""
+                return remainders.encode(offer.rows(), base, is_same_base, offer.is_coarse)
         finally:
             self._tensors_lock.release()
 

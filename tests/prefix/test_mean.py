@@ -210,6 +210,26 @@ def a_save_takes_few_bits_and_a_read_in_every_step_none(rank: int) -> None:
 
 
 @CHECKS.add
+def under_a_budget_from_the_link_a_save_takes_fewer_bits_for_the_same_loss(rank: int) -> None:
+    Training.job.configure(Options.parse(options("controlled_streaming(max_bytes='link')", None)))
+    torch.manual_seed(0)
+    ddp = DDP(layer := nn.Linear(256, 256, bias=False))
+    optimizer = torch.optim.AdamW(ddp.parameters(), lr=1e-4)
+    for inputs in torch.randn(20, 32, 256, generator=torch.Generator().manual_seed(rank)):
+        optimizer.zero_grad()
+        nn.functional.mse_loss(ddp(inputs), inputs).backward()
+        optimizer.step()
+    saved = layer.state_dict()["weight"].clone()
+    bits = 8 * hidden(optimizer).workers.monitor.log.fetched_bytes / saved.numel()
+    assert 2 * 1.5 < bits < 2 * 2, bits
+    assert are_equal(saved)
+    with Training.job.script.own_weights():
+        mean = of_ranks(layer.weight.detach()).mean(0)
+    losses = [(each - torch.eye(256)).square().sum().item() / 256 for each in (saved, mean)]
+    assert losses[0] == pytest.approx(losses[1], abs=0.01)
+
+
+@CHECKS.add
 def a_resumed_job_keeps_its_progress(rank: int) -> None:
     whole = Training(lr=0.002).train(5)
     saved = [copy.deepcopy((whole.network.state_dict(), whole.optimizer.state_dict()))]

@@ -2,12 +2,15 @@
 
 A value is rounded to a multiple of its block's step, and only the last bits of that multiple are
 sent. The receiver takes the multiple with those bits that is nearest to its own base. Zeros stay
-exact, and a block that equals the base stays the base.
+exact, and a block that equals the base stays the base. If both have the same base, the multiples
+are counted from there. Most are then small, and a Huffman code shortens them.
 
 Source: Lu and De Sa, "Moniqua: Modulo Quantized Communication in Decentralized SGD", ICML 2020.
 """
 
+import zlib
 from collections.abc import Sequence
+from gzip import GzipFile
 from io import BytesIO
 
 import torch
@@ -25,32 +28,55 @@ _FAR = 0.25
 """A piece takes 8 bits if its difference from the base exceeds this share of its own norm."""
 _FINEST = 2.0**-18
 """The smallest step, as a share of the values. With it fp32 still holds all multiples exactly."""
+_COARSE = 1.5
+"""A coarse step is this multiple of a block's root mean square difference from the base.
+
+Its error has no preferred direction, and changed the loss of small GPTs by less than 0.003.
+"""
+_AS_GZIP = 16 + zlib.MAX_WBITS
 
 
-def encode(rows: Sequence[Tensor], base: Sequence[Tensor], is_same_base: bool) -> bytes:
-    """Return these vectors in 4 bits, or in 8 if the receivers may have another base."""
+def encode(
+    rows: Sequence[Tensor], base: Sequence[Tensor], is_same_base: bool, is_coarse: bool = False
+) -> bytes:
+    """Return these vectors in up to 4 bits, or in 8 if the receivers may have another base.
+
+    With ``is_coarse``, 2 bits take the place of 4.
+    """
+    huffman = zlib.compressobj(wbits=_AS_GZIP, strategy=zlib.Z_HUFFMAN_ONLY)
     message = BytesIO()
     for row, base_row in zip(rows, base, strict=True):
         for piece, base_piece in zip(_pieces(row), _pieces(base_row), strict=True):
-            near = _blocks(base_piece)
-            values = _blocks(piece).to(near.dtype)
-            difference = (values - near).abs_()
-            bits = 4 if is_same_base and difference.norm() <= _FAR * values.norm() else 8
-            reach = difference.amax(1, keepdim=True) * (1 if is_same_base else _MARGIN)
-            finest = _FINEST * values.abs().amax(1, keepdim=True) * (reach > 0)
-            levels = 0.98 * (2 ** (bits - 1) - 1)  # the rest is room for rounding errors
-            steps = (reach / levels).maximum(finest).bfloat16()
-            codes = _multiples(values, steps).bitwise_and_(2**bits - 1).to(torch.uint8)
-            if bits == 4:
-                codes = codes[:, ::2] | codes[:, 1::2] << 4
-            message.write(bytes([bits]) + steps.view(torch.uint8).numpy().tobytes())
-            message.write(codes.numpy().tobytes())
+            encoded = _encode(_blocks(piece), _blocks(base_piece), is_same_base, is_coarse)
+            message.write(huffman.compress(encoded))
+    message.write(huffman.flush())
     return message.getvalue()
+
+
+def _encode(values: Tensor, near: Tensor, is_same_base: bool, is_coarse: bool) -> bytes:
+    values = values.to(near.dtype)
+    difference = (values - near).abs_()
+    bits = 4 if is_same_base and difference.norm() <= _FAR * values.norm() else 8
+    reach = difference.amax(1, keepdim=True) * (1 if is_same_base else _MARGIN)
+    finest = _FINEST * values.abs().amax(1, keepdim=True) * (reach > 0)
+    levels = 0.98 * (2 ** (bits - 1) - 1)  # the rest is room for rounding errors
+    steps = (reach / levels).maximum(finest)
+    if is_coarse and bits == 4:
+        steps = steps.maximum(_COARSE * difference.square_().mean(1, keepdim=True).sqrt_())
+    steps = steps.bfloat16()
+    multiples = _multiples(values, steps)
+    if is_same_base:
+        multiples -= _multiples(near, steps)
+    codes = multiples.bitwise_and_(2**bits - 1).to(torch.uint8)
+    if bits == 4:
+        codes = codes[:, ::2] | codes[:, 1::2] << 4
+    header = bytes([bits, is_same_base]) + steps.view(torch.uint8).numpy().tobytes()
+    return header + codes.numpy().tobytes()
 
 
 def mean(messages: Sequence[bytes], base: Sequence[Tensor]) -> list[Tensor]:
     """Return the mean of the vectors in these messages, on the CPU."""
-    streams = list(map(BytesIO, messages))
+    streams = [GzipFile(fileobj=BytesIO(each)) for each in messages]
     rows = [row.to("cpu", copy=True) for row in base]
     for piece in (each for row in rows for each in _pieces(row)):
         near = _blocks(piece)
@@ -62,14 +88,16 @@ def mean(messages: Sequence[bytes], base: Sequence[Tensor]) -> list[Tensor]:
     return rows
 
 
-def _decode(stream: BytesIO, near: Tensor) -> Tensor:
-    (bits,) = stream.read(1)
+def _decode(stream: GzipFile, near: Tensor) -> Tensor:
+    bits, is_same_base = stream.read(2)
     steps = from_bytes(stream.read(2 * len(near)), torch.bfloat16).unsqueeze(1)
     codes = from_bytes(stream.read(near.numel() * bits // 8), torch.uint8)
     if bits == 4:
         codes = torch.stack([codes & 15, codes >> 4], 1)
-    lowest = _multiples(near, steps).sub_(2 ** (bits - 1))
-    multiples = (codes.view(near.shape) - lowest).bitwise_and_(2**bits - 1).add_(lowest)
+    nearest = _multiples(near, steps)
+    offsets = codes.view(near.shape).int() - (0 if is_same_base else nearest)
+    half = 2 ** (bits - 1)
+    multiples = offsets.add_(half).bitwise_and_(2**bits - 1).sub_(half).add_(nearest)
     return torch.where(steps > 0, multiples * steps.to(near.dtype), near)
 
 

@@ -187,7 +187,8 @@ class CommonModel:
         tensors = self._tensors if self.weights.needs_all_shards else self._source.x.tensors
         rows = partial(_own_rows, tensors, self._set_aside)
         turn = self._habits.step + self._renewals
-        self.mean.offer(Offer(turn, rows, self._source.rows, self.statistics.own))
+        is_coarse = self._habits.method.follows_link
+        self.mean.offer(Offer(turn, rows, self._source.rows, self.statistics.own, is_coarse))
 
     def use_mean(self, rows: list[Tensor]) -> None:
         """Let the true mean serve until the next step; collective over a worker's ranks."""

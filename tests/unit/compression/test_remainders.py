@@ -33,6 +33,18 @@ def test_four_bits_leave_a_small_share_of_the_distance(dtype: torch.dtype, worke
     assert 8 * len(messages[0]) / sum(SIZES) < 4.3
 
 
+def test_a_coarse_message_takes_half_of_that_and_has_no_bias() -> None:
+    base = noise(0, 1.0)
+    rows = near(base, 1, 0.05)
+    message = remainders.encode(rows, base, is_same_base=True, is_coarse=True)
+    sent, received = (
+        torch.cat(each) - torch.cat(base) for each in (rows, remainders.mean([message], base))
+    )
+    assert 8 * len(message) / sum(SIZES) < 2
+    assert (received - sent).norm() / sent.norm() == pytest.approx(1.5 / 12**0.5, rel=0.02)
+    assert received @ sent / (sent @ sent) == pytest.approx(1, abs=0.01)
+
+
 def test_a_receiver_may_have_an_older_base() -> None:
     old = noise(0, 1.0)
     new = near(old, 1, 4e-4)
@@ -47,14 +59,16 @@ def test_weights_that_a_script_has_replaced_keep_one_percent() -> None:
     assert error(remainders.mean([message], base), torch.cat(rows)) < 0.01
 
 
-def test_zeros_infinities_and_unchanged_blocks_stay_exact() -> None:
+@pytest.mark.parametrize("is_coarse", [False, True])
+def test_zeros_infinities_and_unchanged_blocks_stay_exact(is_coarse: bool) -> None:
     base = noise(0, 1.0)[-1][:256]
     base[3] = -torch.inf
     rows = [base + noise(1 + worker, 1e-9 + 0.01 * worker)[-1][:256] for worker in range(3)]
     for row in rows:
         row[64:128] = base[64:128]
         row[128::2] = 0
-    (mean,) = remainders.mean([remainders.encode([row], [base], True) for row in rows], [base])
+    messages = [remainders.encode([row], [base], True, is_coarse) for row in rows]
+    (mean,) = remainders.mean(messages, [base])
     assert mean[3] == -torch.inf
     assert torch.equal(mean[64:128], base[64:128])
     assert not mean[128::2].any()
