@@ -89,7 +89,8 @@ def _patch_for_local_steps(job: PrefixedJob) -> None:
 @cache
 def _patch_engines(job: PrefixedJob) -> list[hidden_optimizer.Adopter]:
     """Install the patches that all methods need, and return what adopts an optimizer."""
-    script_calls.install()  # first, so that it sees only what the other patches let through
+    # This comes first, so that it sees only what the other patches let through.
+    script_calls.install(job.script.note_collective)
     curves.install()
     wrappers = ddp.install(job)
     sharded = fsdp.install(job)

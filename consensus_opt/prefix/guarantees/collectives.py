@@ -1,29 +1,17 @@
 """Observes the collective calls that the script makes on each of its groups of ranks."""
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
-from torch.compiler import is_dynamo_compiling
 
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.ledger import Operation, awaiting
-from consensus_opt.patching import patched, wrap
+from consensus_opt.patching import patched
 
-_TRANSFERS = (
-    "broadcast",
-    "reduce",
-    "all_gather",
-    "all_gather_into_tensor",
-    "reduce_scatter",
-    "reduce_scatter_tensor",
-)
-"""With these, ranks share the work of an update. An all-reduce gives each rank the whole result."""
 HOROVOD = "Horovod"
-_Note = Callable[[list[Any], Collection[int]], None]
 
 
 class Calls(NamedTuple):
@@ -90,20 +78,3 @@ def sequence_numbers(group: Any) -> dict[str, int]:
         with suppress(RuntimeError):  # torch's backend for MPI keeps no count
             numbers[backend.name()] = backend._get_sequence_number_for_group()
     return numbers
-
-
-def report_transfers(note: _Note) -> None:
-    """Call ``note`` with the arguments and the ranks of each such call on a group of the script."""
-    for name in _TRANSFERS:
-        wrap(dist, name, partial(_report, note))
-
-
-def _report(note: _Note, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    if not is_dynamo_compiling():
-        arguments = [*args, *kwargs.values()]
-        given = (each for each in arguments if isinstance(each, dist.ProcessGroup))
-        group: Any = next(given, dist.group.WORLD)
-        ranks = dist.distributed_c10d._world.pg_group_ranks.get(group)
-        if ranks is not None and not process_groups.is_own(group):
-            note(arguments, ranks)
-    return original(*args, **kwargs)

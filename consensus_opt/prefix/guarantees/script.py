@@ -21,7 +21,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import wrap
 from consensus_opt.prefix.guarantees.calls import OutermostCalls, is_traced
-from consensus_opt.prefix.guarantees.collectives import ScriptCollectives, report_transfers
+from consensus_opt.prefix.guarantees.collectives import ScriptCollectives
 from consensus_opt.prefix.guarantees.common_model import CommonModel
 from consensus_opt.prefix.guarantees.passes import Passes, unwrapped
 from consensus_opt.prefix.guarantees.touches import Watch
@@ -82,7 +82,6 @@ class ScriptHooks:
         wrap(torch.export, "export", self._export)
         wrap(nn.Module, "__setstate__", self._copy)
         wrap(OptimizeContext, "__init__", self._compile)
-        report_transfers(self.note_collective)
         self._calls.install()
         warnings.filterwarnings("ignore", r"Using `torch.compile\(module\)` when there are global")
 
