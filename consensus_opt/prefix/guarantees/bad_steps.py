@@ -98,7 +98,6 @@ class BadSteps:
         return False
 
     def after_step(self, ends_skip: bool) -> None:
-        """Begin the next step."""
         if ends_skip:
             self.clear(is_reported=False)
             self._end_skip()

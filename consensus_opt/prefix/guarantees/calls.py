@@ -47,7 +47,6 @@ class OutermostCalls:
         self._open_calls = 0  # of the outermost module, which may call itself
 
     def install(self) -> None:
-        """Register the global hook."""
         # Dynamo may inline these hooks, but compiles none of them alone.
         for hook in self._enter, self._enter_again, self._leave, WeakHook.__call__:
             skip_code(hook.__code__)
@@ -55,7 +54,6 @@ class OutermostCalls:
 
     @property
     def is_own_thread(self) -> bool:
-        """Whether the caller is the thread that trains."""
         return threading.get_ident() == self.thread
 
     @contextmanager

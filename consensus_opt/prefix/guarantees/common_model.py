@@ -237,7 +237,6 @@ class CommonModel:
                 written.record(call)
 
     def note_result(self, tensor: Tensor, call: Call, result: Any) -> None:
-        """Take note of what a call has made of a tensor."""
         if id(tensor) in self._used:
             self._used[id(tensor)].note_result(call, result)
 

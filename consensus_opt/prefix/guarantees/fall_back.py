@@ -138,9 +138,7 @@ class FallBack:
         self._common_model.statistics.repair()
         shares_work = self.reason == obstacles.COMMUNICATES and workers.engine.lr() > 0
         if shares_work and not obstacles.workers_differ(workers):
-            workers.keeper.are_identical = (
-                True  # a rank's state is that of its share, and has no mean
-            )
+            workers.keeper.are_identical = True  # a rank's share of the state has no mean
         self._optimizer.set_method(self._job.options.method)
         context = workers.context_for(self._optimizer.inner)
         with context.guard.hold():

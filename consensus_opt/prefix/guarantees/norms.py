@@ -137,7 +137,6 @@ class GradientNorms:
         original(parameters, max_norm, total_norm, *args, **named)
 
     def active(self) -> list[Any]:
-        """Return the supervisors whose optimizers take local steps."""
         return [each for each in self.supervisors if each.is_active]
 
     def _supervisor_of(self, gradients: Sequence[Tensor]) -> Any:

@@ -49,7 +49,6 @@ class Passes:
         return torch.is_grad_enabled() and name in self._training_uses.get(weight, ())
 
     def begin(self) -> None:
-        """Take note that the training pass begins, or goes on."""
         self.awaits_backward = True
         self.count += 1
 

@@ -8,7 +8,7 @@ import threading
 import warnings
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from typing import Any, Protocol
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
@@ -26,18 +26,6 @@ from consensus_opt.prefix.guarantees.common_model import CommonModel
 from consensus_opt.prefix.guarantees.passes import Passes, unwrapped
 from consensus_opt.prefix.guarantees.touches import Watch
 from consensus_opt.prefix.guarantees.writes import Call
-
-
-class Listener(Protocol):
-    """What the hooks need of a ``Supervisor``."""
-
-    bad_steps: Any
-    fall_back: Any
-
-    @property
-    def is_active(self) -> bool: ...
-
-    def after_backward(self) -> None: ...
 
 
 class ScriptHooks:
@@ -96,7 +84,7 @@ class ScriptHooks:
             for each in self._active():
                 each.fall_back.note_transfer(arguments, ranks)
 
-    def _active(self) -> list[Listener]:
+    def _active(self) -> list[Any]:
         return [each for each in list(self.listeners) if each.is_active]
 
     # ------------------------------------------------------------------ which weights are in place

@@ -27,6 +27,5 @@ class LateHooks:
         self._due.append(partial(hook, *arguments))
 
     def run(self) -> None:
-        """Make the queued calls."""
         while self._due:
             self._due.pop(0)()

@@ -47,7 +47,6 @@ class Watch:
 
     @property
     def is_on(self) -> bool:
-        """Whether uses are seen at present."""
         return bool(self._models)
 
     def start(self, models: Iterable[CommonModel]) -> None:

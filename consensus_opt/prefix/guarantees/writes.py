@@ -133,7 +133,6 @@ class Weight:
         return any(map(_replaces, self.writes))
 
     def show(self, common: Tensor) -> None:
-        """Put these common values in place."""
         if common is not self.shown:
             self._keep_own()
             self._settle()
