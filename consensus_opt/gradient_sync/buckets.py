@@ -28,10 +28,12 @@ type Named = Mapping[str, Tensor]
 type Shapes = Mapping[str, torch.Size]
 
 
-def divide(tensors: Named) -> Iterator[list[str]]:
-    """Divide the tensors into buckets, and yield the names in each. Empty shards are left out."""
-    total = sum(each.numel() for each in tensors.values())
-    most = min(BUCKET_VALUES, bucket_values(total))
+def divide(tensors: Named, most: int = 0) -> Iterator[list[str]]:
+    """Yield the names in each bucket of ``most`` values, or of a size that suits these tensors.
+
+    Empty shards are left out.
+    """
+    most = most or min(BUCKET_VALUES, bucket_values(sum(each.numel() for each in tensors.values())))
     nonempty = {name: each for name, each in tensors.items() if each.numel()}
     return fill(nonempty, most_bytes=8 * most, most_values=most)
 
@@ -114,9 +116,7 @@ class HookedAverager:
         if not self._arrived:
             self._make_plan()
         name = self._names[id(parameter)]
-        if name in self._arrived:
-            self._repeated.add(name)
-        self._arrived.setdefault(name, len(self._arrived))
+        self._note_arrival(name)
         if parameter.is_cuda:  # FSDP reduces on a stream of its own
             self._streams.add(torch.cuda.current_stream(parameter.device))
         for names in self._plan[len(self._started) :]:
@@ -129,6 +129,11 @@ class HookedAverager:
             after_backward(self._end_pass)  # each time: a pass that raises drops its callbacks
         elif len(self._arrived) == sum(p.requires_grad for p in self._parameters.values()):
             self._end_pass()  # FSDP may reduce after the pass, as in a pipeline schedule
+
+    def _note_arrival(self, name: str) -> None:
+        if name in self._arrived:
+            self._repeated.add(name)
+        self._arrived.setdefault(name, len(self._arrived))
 
     def before_update(self) -> None:
         """Finish a reduction that ran outside of a backward pass, and skipped some parameters."""

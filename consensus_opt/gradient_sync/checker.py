@@ -20,6 +20,7 @@ class _Comparison(Protocol):
     """What an optimizer's step needs of a ``Comparison``."""
 
     number: int
+    has_loaded: bool
 
     @property
     def awaited(self) -> Sequence[Tensor]: ...
@@ -37,7 +38,6 @@ class Checker:
         compares: Whether those messages compare checksums; ``auto()`` needs them anyway.
         expects_identical: False while another method has left the workers apart.
         step: The number of the current step.
-        loads: How often the optimizer has loaded a state.
         names: The names of parameters by their ``id``, in the order of the model.
         stored_values: Returns the tensors that hold a parameter's values on this rank, for those
             parameters that an engine shards itself, or for which it keeps master weights.
@@ -59,7 +59,6 @@ class Checker:
         self.is_in_join = False
         self.expects_identical = True
         self.step = 1
-        self.loads = 0
         self.names: dict[int, str] = {}
         self.stored_values: Callable[[], Mapping[Tensor, list[Tensor]]] = dict
         self.comparisons: WeakSet[_Comparison] = WeakSet()
@@ -74,7 +73,8 @@ class Checker:
         self.is_on = self.inside.size * across.size > 1
 
     def note_load(self) -> None:
-        self.loads += 1
+        for comparison in self.comparisons:
+            comparison.has_loaded = True
 
     def with_times(self, record: RoundRecord, device: torch.device) -> RoundRecord:
         """End a step; add the workers' times and the wait in the script's calls to its record."""

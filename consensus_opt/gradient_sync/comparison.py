@@ -99,8 +99,7 @@ class Comparison:
         self._passes = 0
         self._due = set(_EARLY)
         self._detector = _LoadDetector()
-        self._has_loaded = False
-        self._loads = self._checker.loads
+        self.has_loaded = False  # since the last message
         self._check: _Check | None = None
         self._gather: _Gather | None = None
         self._captured: Sequence[Tensor] = ()  # the parameters of a pass in a CUDA graph
@@ -149,7 +148,7 @@ class Comparison:
         self._receive()
         if self._check is not None and self._passes >= self._check.deadline:
             self.compute()
-        self._has_loaded |= self._detector.has_unusual_writes(parameters)
+        self.has_loaded |= self._detector.has_unusual_writes(parameters)
         interval = _NCCL_HEADER_INTERVAL if self._checker.across.waits_on_device else 1
         if self._check is not None or self._checker.is_urgent or self._passes % interval == 0:
             self._send(has_data)
@@ -173,11 +172,9 @@ class Comparison:
 
     def _own_message(self, has_data: bool) -> Rows:
         checker = self._checker
-        has_loaded = self._has_loaded or self._loads != checker.loads
-        self._has_loaded = False
-        self._loads = checker.loads
         busy = round(1e6 * checker.timer.busy)
-        header = Header(checker.step, has_loaded, False, checker.request, has_data, busy)
+        header = Header(checker.step, self.has_loaded, False, checker.request, has_data, busy)
+        self.has_loaded = False
         check = self._check
         if check is None:
             return differences.message([], header)

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch
@@ -20,16 +21,16 @@ def refuse_capture(device: torch.device) -> None:
         )
 
 
+@dataclass(eq=False)
 class _Buffer:
     """The residuals of one bucket, in the order of its message.
 
     ``rows[s][g]`` is the number of blocks that the gradient ``names[g]`` has in slice ``s``.
     """
 
-    def __init__(self, names: list[str], rows: list[list[int]], values: Tensor) -> None:
-        self.names = names
-        self.rows = rows
-        self.values = values
+    names: list[str]
+    rows: list[list[int]]
+    values: Tensor
 
     def by_name(self) -> dict[str, Sequence[Tensor]]:
         """Return the residuals of each gradient, as one view for each slice."""

@@ -36,6 +36,7 @@ from consensus_opt.rounds.state import State
 from consensus_opt.rounds.state_dict.format import RESIDUALS, peak_lr_of, to_dict
 from consensus_opt.transports.tensors import can_be_averaged, without_autocast
 from consensus_opt.transports.transport import Transport
+lazy from consensus_opt.gradient_sync.ddp import advice_on_buffers
 
 
 class ReducingEngine(Engine):
@@ -298,7 +299,6 @@ class GradientSteps(Keeper):
     def _advice(self) -> str:
         if self.route.watch is None or self.context.transport.size == 1:
             return ""
-        from consensus_opt.gradient_sync.ddp import advice_on_buffers
 
         return advice_on_buffers(self.route.watch.found)
 

@@ -102,7 +102,7 @@ class ShardAverager(HookedAverager):
         super()._make_plan()
         for group in self._groups:
             is_rescaled = isinstance(group._all_reduce_hook, _Rescale)
-            factor = divide_factor(group)
+            factor = group.gradient_divide_factor
             if factor is not None and not is_rescaled:
                 raise ValueError(
                     f"FSDP's gradient divide factor is {factor}, and quantized_gradients() applies "
@@ -141,7 +141,7 @@ class _Rescale:
         # This is the script's hook, or the _Rescale of an earlier optimizer.
         self._earlier = group._all_reduce_hook
         self._scripts_hook: Any = getattr(self._earlier, "_scripts_hook", self._earlier)
-        self._group = ref(group)
+        self._group: Any = ref(group)
         self._owner = ref(owner)
 
     def remove(self) -> None:
@@ -154,16 +154,10 @@ class _Rescale:
         if reduced.is_cuda:  # with a hook, FSDP moves on to another stream, and may free it there
             reduced.record_stream(torch.cuda.current_stream(reduced.device))
         owner = self._owner()
-        if owner is not None and divide_factor(self._group()) is not None:
+        if owner is not None and self._group().gradient_divide_factor is not None:
             reduced.mul_(owner.replicas)
         if self._scripts_hook is not None:
             self._scripts_hook(reduced)
-
-
-def divide_factor(group: Any) -> float | None:
-    """Return the gradient divide factor that the script has set for a group, if any."""
-    factor: float | None = group.gradient_divide_factor
-    return factor
 
 
 def parameter_groups(model: nn.Module) -> Iterator[Any]:

@@ -16,6 +16,7 @@ from typing import Any
 from consensus_opt.backends.route import Route
 from consensus_opt.gradient_sync.routes.hooks import HookRoute
 from consensus_opt.transports.transport import Transport
+lazy from consensus_opt.gradient_sync.routes.ddp import DDPRoute  # torch may lack torch.distributed
 
 
 def find_route(optimizer: Any, transport: Transport, is_default: bool) -> Route:
@@ -27,9 +28,5 @@ def find_route(optimizer: Any, transport: Transport, is_default: bool) -> Route:
     if of_engine is not None:
         return of_engine
     if transport.levels()[-1].serves_ddp:
-        from consensus_opt.gradient_sync.routes.ddp import (
-            DDPRoute,  # torch may lack torch.distributed
-        )
-
         return DDPRoute(optimizer, transport, is_default)
     return HookRoute(optimizer, transport)

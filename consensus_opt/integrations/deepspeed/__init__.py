@@ -110,7 +110,6 @@ def start(arguments: dict[str, Any], *, _is_scripts_own: bool = True) -> tuple[A
     patches.scale_loss(engine)
     patches.report_losses(engine, consensus)
     patches.write_curves(engine, consensus)
-    patches.share_data(engine)
     if arguments.get("training_data") is not None:
         engine.training_dataloader = engine.deepspeed_io(arguments["training_data"])
     return engine, engine.optimizer, engine.training_dataloader, engine.lr_scheduler

@@ -215,21 +215,12 @@ def check_quantized(config: Mapping[str, Any], model: nn.Module) -> None:
     Call it before :func:`engine_config`, whose errors recommend another kind of offloading.
     """
     zero = zero_settings(config)
-    offloads = [
-        key for key in _OFFLOADS if _is_on(zero.get(key)) or _has_defaults(key, zero.get(key))
-    ]
-    if offloads:
+    if offloads := [key for key in _OFFLOADS if _is_used(zero, key)]:
         given = " and ".join(map(repr, offloads))
-        raise ValueError(
-            f"{_method('quantized_gradients')} cannot be combined with {given}; leave out all "
-            f"offloading, or write {_method('controlled_streaming')} with "
-            '"offload_optimizer": {"device": "cpu"} alone'
-        )
+        alone = ' with "offload_optimizer": {"device": "cpu"} alone'
+        raise _not_quantized(given, "leave out all offloading", alone)
     if expert_sizes(model):
-        raise ValueError(
-            f"{_method('quantized_gradients')} cannot be combined with MoE layers; use a dense "
-            f"model, or write {_method('controlled_streaming')}"
-        )
+        raise _not_quantized("MoE layers", "use a dense model")
 
 
 def check_exchange(config: Mapping[str, Any], model: nn.Module) -> None:
@@ -239,19 +230,19 @@ def check_exchange(config: Mapping[str, Any], model: nn.Module) -> None:
     has_muon = any(getattr(parameter, "use_muon", False) for parameter in model.parameters())
     is_bf16 = _is_on(config.get("bf16")) or _is_on(config.get("bfloat16"))
     if any(table.sparse for table in tables):
-        given = "sparse gradients"
-        instead = "make the embeddings with sparse=False"
-    elif stage and (has_muon or str(at(config, "optimizer.type")).lower() == "muon"):
+        raise _not_quantized("sparse gradients", "make the embeddings with sparse=False")
+    if stage and (has_muon or str(at(config, "optimizer.type")).lower() == "muon"):
         given = "Muon under ZeRO, which orthogonalizes the gradients before the step"
-        instead = 'write "stage": 0'
-    elif stage == 1 and is_bf16 and has_fp32_gradients(config):
+        raise _not_quantized(given, 'write "stage": 0')
+    if stage == 1 and is_bf16 and has_fp32_gradients(config):
         given = "'grad_accum_dtype' fp32 in bf16 at stage 1, where gradients are not sharded"
-        instead = 'write "stage": 2'
-    else:
-        return
-    raise ValueError(
+        raise _not_quantized(given, 'write "stage": 2')
+
+
+def _not_quantized(given: str, instead: str, with_streaming: str = "") -> ValueError:
+    return ValueError(
         f"{_method('quantized_gradients')} cannot be combined with {given}; {instead}, or write "
-        f"{_method('controlled_streaming')}"
+        f"{_method('controlled_streaming')}{with_streaming}"
     )
 
 
@@ -263,16 +254,16 @@ def _ours() -> str:
     return advice(repr(BLOCK), "the prefix")
 
 
-def _has_defaults(path: str, value: Any) -> bool:
-    """Tell whether this is ``"zenflow": {}`` or ``"reflow": {}``, which turns the feature on."""
-    return path.endswith("flow") and value == {}
+def _is_used(config: Mapping[str, Any], path: str) -> bool:
+    """Tell whether a feature is on, as it also is with ``"zenflow": {}`` or ``"reflow": {}``."""
+    value = at(config, path)
+    return _is_on(value) or (path.endswith("flow") and value == {})
 
 
 def _refuse(config: Mapping[str, Any]) -> None:
     for path, reason in _REFUSED.items():
         splits_nothing = path.endswith("_size") and str(at(config, path)) == "1"
-        value = at(config, path)
-        if (_has_defaults(path, value) or _is_on(value)) and not splits_nothing:
+        if _is_used(config, path) and not splits_nothing:
             raise ValueError(f"{path!r} cannot be combined with {_ours()}: {reason}")
     offload = at(config, "zero_optimization.offload_optimizer")
     is_partial = at(offload, "ratio") is not None and float(offload["ratio"]) < 1

@@ -13,15 +13,14 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from consensus_opt.backends.gradients.autograd import after_node
-from consensus_opt.backends.gradients.buckets import Bucket, fill
-from consensus_opt.gradient_sync.buckets import HookedAverager, start_bucket
+from consensus_opt.gradient_sync.buckets import HookedAverager, divide, start_bucket
 from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.layout import BUCKET_VALUES, bucket_values
 from consensus_opt.integrations.deepspeed.gradient_edits import GradientEdits
@@ -52,13 +51,6 @@ def check_names(zero: Any, stage: int) -> None:
     require("deepspeed", zero, f"averaged_gradients dp_process_group {_EPILOGUE} {of_stage}")
 
 
-class _InFlight(NamedTuple):
-    """A bucket that is being averaged, and the slices that its mean will replace."""
-
-    bucket: Bucket
-    gradients: list[Tensor]
-
-
 class ZeROAverager(HookedAverager):
     """Averages this rank's ZeRO shard of the gradients with the same shard of the other workers.
 
@@ -79,7 +71,7 @@ class ZeROAverager(HookedAverager):
         self._unsharded = {name: _unsharded(p) for name, p in self._parameters.items()}
         self._bucket_size = bucket_size(self._group_of, self._stage, zero.dp_process_group.size())
         self._slices: dict[str, Slice] = {}
-        self._in_flight: deque[_InFlight] = deque()
+        self._in_flight: deque[Callable[[], None]] = deque()  # each finishes a bucket
         self._unreduced: deque[str] = deque()  # what _reduce_next() has yet to hand to ZeRO
         self._is_averaged = False
         self._repeats = RepeatedGradients(zero)
@@ -117,9 +109,7 @@ class ZeROAverager(HookedAverager):
     def _make_plan(self) -> None:
         """Divide all parameters into buckets, including those of which this rank holds nothing."""
         ordered = {name: self._unsharded[name] for name in self._order}
-        nonempty = {name: each for name, each in ordered.items() if each.numel()}
-        buckets = fill(nonempty, most_bytes=8 * self._bucket_size, most_values=self._bucket_size)
-        self._plan = list(buckets)
+        self._plan = list(divide(ordered, self._bucket_size))
         self._unreduced = deque(self._order)
 
     # ------------------------------------------------------------------ during the backward pass
@@ -149,10 +139,7 @@ class ZeROAverager(HookedAverager):
 
     def _advance(self, name: str) -> None:
         """Record a gradient after all its hooks have run, and send the buckets that are ready."""
-        if name in self._arrived:
-            self._repeated.add(name)
-        else:
-            self._arrived[name] = len(self._arrived)
+        self._note_arrival(name)
         if not self._drives_reduction:
             self._send_reduced()
         elif self._overlaps:
@@ -230,20 +217,17 @@ class ZeROAverager(HookedAverager):
         names = {self._slices[name].key + tag: name for name in planned if name in self._slices}
         if not names:
             return
-        if len(self._in_flight) == _IN_FLIGHT:
-            self._finish_oldest_bucket()
+        self._finish_buckets(leave=_IN_FLIGHT - 1)
         gradients = {key: slice_of(name) for key, name in names.items()}
         shapes = {key: self._unsharded[name].shape for key, name in names.items()}
         bucket = start_bucket(self._exchange, gradients, shapes)
-        self._in_flight.append(_InFlight(bucket, list(gradients.values())))
+        self._in_flight.append(partial(bucket.finish, list(gradients.values())))
 
-    def _finish_oldest_bucket(self) -> None:
-        oldest = self._in_flight.popleft()
-        oldest.bucket.finish(oldest.gradients)
-
-    def _finish_buckets(self) -> None:
-        while self._in_flight:
-            self._finish_oldest_bucket()
+    def _finish_buckets(self, leave: int = 0) -> None:
+        """Replace the slices of the oldest buckets by their means, until so many are left."""
+        while len(self._in_flight) > leave:
+            finish = self._in_flight.popleft()
+            finish()
 
     def _average_again(self, names: set[str], tag: str = "") -> None:
         """Replace these slices of the shard by their mean over the workers; collective."""

@@ -94,11 +94,6 @@ class EngineOptimizer(ConsensusOptimizer):
         return written.in_masters(writes, keep)
 
     @property
-    def is_apart(self) -> bool:
-        """Whether the workers should be identical, and have loaded those of another method."""
-        return self._keeper.is_apart
-
-    @property
     def step_applied(self) -> bool:
         return self._inner.applied
 

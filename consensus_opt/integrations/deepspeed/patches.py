@@ -12,11 +12,13 @@ from weakref import WeakValueDictionary
 import torch
 import torch.distributed as dist
 from torch import Tensor
+lazy from deepspeed import zero
+lazy from deepspeed.utils import groups
 
 from consensus_opt.compression.checksums import checksum
 from consensus_opt.integrations.deepspeed.optimizer import EngineOptimizer
 from consensus_opt.integrations.deepspeed.replica import Replica
-from consensus_opt.patching import origin_of, patched, require
+from consensus_opt.patching import origin_of, patched, require, wrap
 from consensus_opt.rounds.monitoring.curves import curves_of
 
 INSIDE_REPLICA = (
@@ -64,20 +66,14 @@ def count_whole_job(engine: Any, workers: int) -> None:
     engine.compile = patched(engine, data_parallel_group=engine.data_parallel_group)(engine.compile)
     engine.data_parallel_group = dist.group.WORLD
     engine.dp_world_size = dist.get_world_size()
-
-
-def share_data(engine: Any) -> None:
-    """Make ``deepspeed_io`` divide the data among all ranks, not among those of one replica."""
+    # Without an mpu, it divides the data among all ranks, and not among those of one replica.
     engine.deepspeed_io = patched(engine, mpu=None)(engine.deepspeed_io)
 
 
 def count_steps(engine: Any, consensus: EngineOptimizer) -> None:
     """Run rounds after ``engine.step()``, and after ``step()`` of the engine's optimizer alone."""
-    from deepspeed.utils import groups
-
     optimizer = engine.optimizer
     local_step = optimizer.step
-    destroy = engine.destroy
     masters: Any = consensus.inner
     route: Any = consensus.workers.keeper.route
 
@@ -93,28 +89,25 @@ def count_steps(engine: Any, consensus: EngineOptimizer) -> None:
         with patched(masters, optimizer_step=engine.mpu.activated()(update)):
             return consensus.step(*args, **kwargs)
 
-    @functools.wraps(destroy)
-    def release() -> None:
+    def release(destroy: Any) -> None:
         optimizer.step = local_step
         route.within_worker()
         destroy()
 
     optimizer.step = MethodType(step, optimizer)  # torch's schedulers expect a bound method
     engine.step = lambda *args, **kwargs: consensus.step(*args, **kwargs)  # schedulers replace it
-    engine.destroy = release
+    wrap(engine, "destroy", release)
 
 
 def report_losses(engine: Any, consensus: EngineOptimizer) -> None:
     """Pass the loss of ``engine.backward`` to a method that weighs workers by their loss."""
-    backward = engine.backward
 
-    @functools.wraps(backward)
-    def reporting(loss: Tensor, *args: Any, **kwargs: Any) -> Any:
+    def reporting(backward: Any, loss: Tensor, *args: Any, **kwargs: Any) -> Any:
         if consensus.method.weighs_by == "loss" and consensus.backward_losses is not None:
             consensus.backward_losses.append(loss.detach())
         return backward(loss, *args, **kwargs)
 
-    engine.backward = reporting
+    wrap(engine, "backward", reporting)
 
 
 def write_curves(engine: Any, consensus: EngineOptimizer) -> None:
@@ -158,8 +151,6 @@ def share_writes(engine: Any, consensus: EngineOptimizer) -> None:
     Always broadcasting to all workers would overwrite their models where a block only reads, or
     where each rank clips its own weights. So that happens only if no other worker has written.
     """
-    from deepspeed import zero
-
     if engine.zero_optimization_stage() == 3 and consensus.transport.size > 1:
         _BY_GROUP[id(engine.mpu.get_data_parallel_group())] = consensus
         _wrap(zero.GatheredParameters)

@@ -5,7 +5,7 @@ them share therefore gets several gradients, and no rank knows in advance which 
 """
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -15,33 +15,27 @@ from torch.utils.hooks import RemovableHandle
 from consensus_opt.backends.gradients.autograd import after_node
 
 
-class _Watch(NamedTuple):
-    """A hook on a parameter's gradient accumulator, which autograd reuses only while it lives."""
-
-    accumulator: Any
-    handle: RemovableHandle
-
-
 class RepeatedGradients:
     """The parts of gradients that are missing from the shard of ZeRO's optimizer ``zero``."""
 
     def __init__(self, zero: Any) -> None:
         self._zero = zero
-        self._watches: dict[Tensor, _Watch] = {}
+        self._accumulators: dict[Tensor, Any] = {}  # autograd reuses one only while it lives
+        self._handles: list[RemovableHandle] = []
         self._late: dict[Tensor, Tensor | None] = {}  # by parameter
         self._earlier: dict[Tensor, Tensor] = {}  # by partition
 
     def watch(self, parameter: Tensor, callback: Callable[[], None]) -> None:
         """Call back before each further gradient is accumulated; call it in a parameter's hook."""
         accumulator: Any = torch._C._current_autograd_node()
-        if accumulator is not None and parameter not in self._watches:
-            handle = accumulator.register_prehook(lambda _: callback())
-            self._watches[parameter] = _Watch(accumulator, handle)
+        if accumulator is not None and parameter not in self._accumulators:
+            self._accumulators[parameter] = accumulator
+            self._handles.append(accumulator.register_prehook(lambda _: callback()))
 
     def stop_watching(self) -> None:
-        for watch in self._watches.values():
-            watch.handle.remove()
-        self._watches.clear()
+        while self._handles:
+            self._handles.pop().remove()
+        self._accumulators.clear()
 
     # ------------------------------------------------------------------ stage 1
 

@@ -11,6 +11,8 @@ from typing import Any
 
 import torch.distributed as dist
 from torch import nn
+lazy from deepspeed import zero
+lazy from deepspeed.utils import groups
 
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.torch_distributed import TorchTransport
@@ -75,8 +77,6 @@ class Replica:
     @contextmanager
     def activated(self) -> Iterator[None]:
         """Be DeepSpeed's global ``mpu`` inside the block."""
-        from deepspeed.utils import groups
-
         with patched(groups, mpu=self, **self._expert_groups):
             yield
 
@@ -91,8 +91,6 @@ class Replica:
         DeepSpeed would create them over all ranks, with torch's default timeout. It keeps them
         inside the stages of a pipeline, so each replica is presented as one stage.
         """
-        from deepspeed.utils import groups
-
         require("deepspeed", groups, "mpu")
         stages = SimpleNamespace(get_pipe_parallel_world_size=self._across.size)
         with patched(groups, mpu=stages, **self._expert_groups):
@@ -112,8 +110,6 @@ class Replica:
 
         Only one parameter is gathered at a time.
         """
-        from deepspeed import zero
-
         sharded: list[Any] = [each for each in model.parameters() if hasattr(each, "ds_id")]
         if not sharded:
             return

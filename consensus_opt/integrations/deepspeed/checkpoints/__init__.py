@@ -140,7 +140,7 @@ class _Checkpoints:
         given = inspect.signature(self._load).bind(load_dir, tag, *args, **kwargs).arguments
         del given["load_dir"], given["tag"]
         loaded = self._load_worker(self._worker, load_dir, tag, given)
-        if self._consensus.is_apart and any(all_gather(self._engine.skipped_steps)):
+        if self._consensus.workers.keeper.is_apart and any(all_gather(self._engine.skipped_steps)):
             warn(
                 "the saved workers have skipped steps, each with its own loss scale and schedule, "
                 "and quantized gradients need identical workers; all start from worker 0"

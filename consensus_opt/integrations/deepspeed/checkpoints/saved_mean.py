@@ -1,6 +1,5 @@
 """Reads the mean model from the folders of saved workers, in one process."""
 
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -31,23 +30,19 @@ def _has_mean(value: object) -> bool:
 
 def _weights(worker: WorkerFiles) -> Any:
     """Return the state dict of one worker's model."""
+    from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint
+
     folder = worker.folder
     if any(folder.glob("*expert_*_model_states.pt")):
         raise ValueError(
             f"{folder} holds a model with experts, whose files only an engine can load; for the "
             "mean, call consensus_of(engine).synchronize() before engine.save_checkpoint()"
         )
-    with layout.without_prefixes(folder, worker.unused) as plain:
-        return _consolidated(plain)
-
-
-def _consolidated(folder: Path) -> Any:
-    from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint
-
     weights: dict[str, Any] = {}
-    unsharded = folder / "mp_rank_00_model_states.pt"
-    if unsharded.is_file():  # below stage 3; at stage 1 frozen weights are nowhere else
-        weights = torch.load(unsharded, map_location="cpu", weights_only=False)["module"]
-    if any(folder.glob(OPTIMIZER_FILES)):
-        weights |= get_fp32_state_dict_from_zero_checkpoint(str(folder), tag="")
+    with layout.without_prefixes(folder, worker.unused) as plain:
+        unsharded = plain / "mp_rank_00_model_states.pt"
+        if unsharded.is_file():  # below stage 3; at stage 1 frozen weights are nowhere else
+            weights = torch.load(unsharded, map_location="cpu", weights_only=False)["module"]
+        if any(plain.glob(OPTIMIZER_FILES)):
+            weights |= get_fp32_state_dict_from_zero_checkpoint(str(plain), tag="")
     return weights
