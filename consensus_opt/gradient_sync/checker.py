@@ -1,8 +1,8 @@
 """Connects an optimizer or a hook to the comparisons of identical workers in ``comparison.py``."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import Protocol
 from weakref import WeakSet
 
 import torch
@@ -15,8 +15,19 @@ from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports.tensors import is_capturing
 from consensus_opt.transports.transport import SoloTransport, Transport
 
-if TYPE_CHECKING:
-    from consensus_opt.gradient_sync.comparison import Comparison
+
+class _Comparison(Protocol):
+    """What an optimizer's step needs of a ``Comparison``."""
+
+    number: int
+    has_loaded: bool
+
+    @property
+    def awaited(self) -> Sequence[Tensor]: ...
+
+    def stand_in_for_replay(self) -> None: ...
+
+    def compute(self) -> None: ...
 
 
 class Checker:
@@ -50,7 +61,7 @@ class Checker:
         self.step = 1
         self.names: dict[int, str] = {}
         self.stored_values: Callable[[], Mapping[Tensor, list[Tensor]]] = dict
-        self.comparisons: WeakSet[Comparison] = WeakSet()
+        self.comparisons: WeakSet[_Comparison] = WeakSet()
 
     def turn_on(self, log: RunLog, transport: Transport, shards: Transport) -> None:
         """Compare the ranks that these transports connect, and report to this log."""
