@@ -36,10 +36,9 @@ def stragglers(run: Run) -> dict[int, str]:
     found = Stragglers()
     texts = {}
     for record, steps in zip(run.rounds, steps_of(run.rounds), strict=True):
-        worker, *values = record[
-            ["slowest_rank", "ranks_per_worker", "fastest_step", "slowest_step"]
-        ]
-        if worker >= 0 and (text := found.add(int(worker), *values, steps)):
+        worker, ranks = record["slowest_rank"], record["ranks_per_worker"]
+        fastest, slowest = record["fastest_step"], record["slowest_step"]
+        if worker >= 0 and (text := found.add(int(worker), ranks, fastest, slowest, steps)):
             texts[int(worker)] = text
     return texts
 

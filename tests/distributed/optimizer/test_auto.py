@@ -1,8 +1,10 @@
 """``auto()`` on real ranks. Where a decision is asserted, its measurements are given."""
 
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count, pairwise, product
+from logging.handlers import BufferingHandler
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -66,10 +68,14 @@ def test_one_late_transfer_does_not_pass_for_a_slow_link() -> None:
     run_ranks(2, _hiccups)
 
 
-def _throttled(rank: int) -> list[tuple[int, str]]:
+def _throttled(rank: int) -> tuple[list[tuple[int, str]], list[str], list[str]]:
     """Steps compute for a second. Only rank 1's clock notices that the link is throttled."""
+    records: list[Any] = []
     model = DDP(network())
-    optimizer = ConsensusOptimizer(torch.optim.AdamW(model.parameters()), auto(), model=model)
+    optimizer = ConsensusOptimizer(
+        torch.optim.AdamW(model.parameters()), auto(), model=model, telemetry=records.append
+    )
+    logging.getLogger("consensus_opt").addHandler(log := BufferingHandler(100))
     take = Stopwatch.take
 
     def link() -> float:
@@ -94,12 +100,15 @@ def _throttled(rank: int) -> list[tuple[int, str]]:
         assert not optimizer.method.follows_link
         train(model, [optimizer], rank, 26)
         assert optimizer.method.follows_link
-        return found
+    decisions = [each.decision for each in records if each.decision]
+    return found, [each.getMessage() for each in log.buffer], decisions
 
 
 def test_all_ranks_follow_a_link_that_one_finds_throttled_under_either_family() -> None:
-    first, second = run_ranks(2, _throttled)
+    (first, (_, *lines), decisions), (second, *_) = run_ranks(2, _throttled)
     assert first == second == [(2, "controlled_streaming")]
+    assert len(lines) == 3 < len(decisions), "the log has a choice for each link, and no trial"
+    assert all("It chooses" in line for line in lines)
 
 
 @contextmanager

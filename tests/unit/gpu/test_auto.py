@@ -1,10 +1,8 @@
 """``auto()`` on the simulated GPU, whose clock is that of the simulation."""
 
-import logging
 import re
 from collections.abc import Callable
 from functools import partial
-from logging.handlers import BufferingHandler
 from statistics import fmean
 from typing import Any, NamedTuple
 
@@ -55,20 +53,6 @@ def _accumulate(has_no_sync: bool, script: Script) -> None:
 def test_accumulation_is_in_the_measurement(link: float, has_no_sync: bool) -> None:
     result = train(36, partial(_accumulate, has_no_sync), link=link)
     assert fmean(result.steps[-4:]) <= 1.05
-
-
-def _log_and_records(_: int) -> tuple[list[str], list[str]]:
-    logging.getLogger("consensus_opt").addHandler(handler := BufferingHandler(100))
-    script = Script(auto(), 15, shapes=SHAPES)
-    script.train(70)
-    return [each.getMessage() for each in handler.buffer], script.decisions
-
-
-def test_the_log_has_the_first_choice_and_the_last_and_the_records_have_each_trial() -> None:
-    (((_, *lines), decisions),) = run_ranks(1, _log_and_records)
-    logged, recorded = (re.findall("--method '(.+)'", "\n".join(e)) for e in (lines, decisions))
-    assert logged == list(dict.fromkeys([recorded[0], recorded[-1]]))
-    assert len(lines) == len(logged) < len(set(recorded)), decisions
 
 
 def _rarely_read_loss(script: Script) -> None:
