@@ -60,8 +60,7 @@ class Simulation:
         row = torch.cat([p.detach().flatten() for p in self._trainable.values()])
         self.n = n
         self.flat = nn.Parameter(row.repeat(n, 1))
-        buffers = dict(self.model.named_buffers())
-        self._buffers = {k: b.expand(n, *b.shape).clone() for k, b in buffers.items()}
+        self._buffers = {k: b.expand(n, *b.shape).clone() for k, b in self.model.named_buffers()}
         workers = nn.Module()  # holds all workers' buffers, so that they are averaged too
         for name, buffer in self._buffers.items():
             workers.register_buffer(name.replace(".", "/"), buffer)

@@ -64,7 +64,6 @@ class Seen(NamedTuple):
     """What the ranks have seen up to a survey.
 
     Attributes:
-        step: The steps so far.
         timing: That of the window which ends here, if any step was timed.
         elapsed: The seconds since the training began, with all its setup.
         sent: The bytes that a worker is known to have sent in them.

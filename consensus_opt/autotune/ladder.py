@@ -113,11 +113,8 @@ def rungs(
 ) -> list[Rung]:
     """Return the ladder of a job, the safest rung first.
 
-    Args:
-        job: What it trains, and with what.
-        max_gap: The argument of ``auto()``.
-        trust: The share of that gap which loose rungs may use.
-        hidden_bytes: What the link carries during a step, if the job must not measure that.
+    Loose rungs may use the share ``trust`` of ``max_gap``. ``hidden_bytes`` is what the link
+    carries during a step, if the job must not measure that.
     """
     found = [
         Rung(EXACT, recipes.quantized_gradients(EXACT_BITS), job.sends(FP32_BYTES)),

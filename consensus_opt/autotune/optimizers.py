@@ -55,11 +55,6 @@ def risk_by_name(name: str, workers: int) -> str:
     return "workers" if workers > _MOST_WORKERS else ""
 
 
-def kind_by_name(name: str) -> str:
-    """Return the kind of optimizer whose benchmarks count; Muon's stand for unknown ones."""
-    return "SGD" if name.endswith("sgd") else KINDS.get(name, "Muon")
-
-
 def examine(optimizer: Any, workers: int) -> tuple[str, str]:
     """Return the kind of an optimizer, and the risk of local steps with it.
 
@@ -73,7 +68,8 @@ def examine(optimizer: Any, workers: int) -> tuple[str, str]:
             break
     name = next(filter(_VOUCHED.fullmatch, names), names[0])
     risk = "trust ratio" if TrustRatio(optimizer).is_found else risk_by_name(name, workers)
-    return kind_by_name(name), risk
+    kind = "SGD" if name.endswith("sgd") else KINDS.get(name, "Muon")  # also for unknown ones
+    return kind, risk
 
 
 def _has_own_step(kind: type) -> bool:

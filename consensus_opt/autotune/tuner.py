@@ -113,12 +113,11 @@ class Tuner:
         context = keeper.context
         x = _parameters(keeper)
         params = x.numel // context.transport.size if context.transport.batch else x.numel
-        own = members.all[self._number]._replace(params=params, step=members.steps)
         sketch = None if keeper.sketch is None else keeper.sketch.take()
         has_ratio = keeper.trust_ratio.is_found if keeper.trust_ratio else False
-        own = own._replace(is_examining=has_ratio is None)
-        own = own._replace(risk="trust ratio") if has_ratio else own
-        members.all[self._number] = own
+        own = members.all[self._number]
+        own = own._replace(params=params, step=members.steps, is_examining=has_ratio is None)
+        members.all[self._number] = own._replace(risk="trust ratio") if has_ratio else own
         members.note_step(self._number, sketch, x.device)
         if self._surveys < members.surveys:
             return True

@@ -332,9 +332,9 @@ class GradientSteps(Keeper):
         if self.state.rounds:  # the records go on from those of an earlier method
             self.assign(rounds=self.state.rounds + 1)
         record = self._recorder.end_step(self.state.clock, self.state.rounds)
-        device = self.context.participants(self.state.moved).x.device
-        record = self.exchange.checker.with_times(record, device)
-        self.monitor.report_step(self.context, self.state, record)
+        x = self.context.participants(self.state.moved).x
+        record = self.exchange.checker.with_times(record, x.device)
+        self.monitor.publish(record, self.context, x)
 
     @property
     def last_record(self) -> int:

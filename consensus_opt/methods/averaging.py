@@ -67,13 +67,10 @@ class Gossip:
     def matrices(
         self, size: int, first: int, exchanges: int = 1, nonnegative: bool = False
     ) -> Sequence[MixingMatrix]:
-        """Return the mixing matrices of a round.
+        """Return the mixing matrices of a round of so many exchanges, among ``size`` workers.
 
-        Args:
-            size: Number of workers.
-            first: Number of exchanges made so far: the phase of a time-varying topology.
-            exchanges: How many exchanges to make now.
-            nonnegative: Without negative weights, for squared moments, which must not fall below 0.
+        ``first`` is the number of exchanges so far: the phase of a time-varying topology. Squared
+        moments must not fall below 0, and so need ``nonnegative`` weights.
         """
         if self.accelerated and not nonnegative:
             return polynomial_exchanges(self.topology.mixing(size, first), exchanges)

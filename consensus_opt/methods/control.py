@@ -132,13 +132,8 @@ class Fixed(Control):
 class KeepBelow(Control):
     """Exchange until the consensus distance is at most its target.
 
-    It is the control of ``consensus_control()``, which explains the other arguments.
-
-    Args:
-        meter: How Xi is measured.
-
-    Raises:
-        ValueError: If ``during`` is not an interval within [0, 1].
+    It is the control of ``consensus_control()``, which explains the arguments. The ``meter``
+    measures Xi.
 
     Note:
         A round makes the fewest exchanges, at least one, after which the distance will be at most

@@ -211,7 +211,6 @@ class Method:
         return as_text({"type": "Method", **each_described(changed)})
 
     def validate(self, size: int) -> None:
-        """Raise ``ValueError`` if the method does not fit this number of workers."""
         self.average.validate(size)
         graph = self.compresses_over
         accelerated = getattr(self.average, "accelerated", False)

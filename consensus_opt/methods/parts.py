@@ -17,17 +17,14 @@ _MAX_DELAY = 8
 class Parts:
     """A round moves one of ``number`` equal parts: ``x_m <- x_m + pull (x_A - x_m)``.
 
-    A pull above 1 moves a worker past the mean, and leaves the mean unchanged.
+    A pull above 1 moves a worker past the mean, and leaves the mean unchanged. That compensates
+    for momentum, which keeps pointing in the direction in which the worker drifted away.
 
     Attributes:
         number: The number of parts, from 1 to 65,536.
         pull: In (0, 2). It multiplies the pull and the push of the method's force.
         delay: Number of steps that a one-bit round may stay in flight while later rounds start,
             from 1 to 8. A part is always applied before it is sent again.
-
-    Note:
-        A pull above 1 compensates for momentum, which keeps pointing in the direction in which the
-        worker drifted away.
     """
 
     number: int = 4

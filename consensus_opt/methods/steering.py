@@ -82,7 +82,6 @@ class Steering(Control):
 
     @property
     def rule(self) -> Rule:
-        """The rule that these settings select."""
         limits = self.max_bytes, self.max_exchanges
         least = self.min_share or 0.0
         if self.share is not None:

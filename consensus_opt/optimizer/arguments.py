@@ -80,12 +80,7 @@ def warn_of_lost_state(context: Context, worker: int | None) -> None:
 
 
 def one_number(value: Any, batch: tuple[int, ...]) -> Tensor:
-    """Return a number, or one for each stacked worker, in float64 and of shape ``batch``.
-
-    Raises:
-        TypeError: If the value is not numeric.
-        ValueError: If it has the wrong number of elements.
-    """
+    """Return a number, or one for each stacked worker, in float64 and of shape ``batch``."""
     each = f", or {batch[0]}, one for each stacked worker" if batch else ""
     needed = f"mean_of() takes one number{each}; write optimizer.mean_of(loss.mean())"
     try:

@@ -131,7 +131,7 @@ class MethodChanges:
         new.take_over(old, is_named)
         self._retired = [*self._retired, old]
         self._workers.keeper = new
-        self._mean_model.follow(new)
+        self._mean_model.keeper = new
         new.route_gradients()
         self.follow_method()
 

@@ -11,6 +11,7 @@ from weakref import proxy
 
 import torch
 
+from consensus_opt.autotune.survey import largest
 from consensus_opt.autotune.tuner import Tuner
 from consensus_opt.gradient_sync.identical import average_differing
 from consensus_opt.methods import Method, recipes
@@ -19,7 +20,6 @@ from consensus_opt.optimizer.side_by_side import Member
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring.risks import WORDING, Risk, ends
-from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 lazy from consensus_opt.optimizer.consensus_optimizer import ConsensusOptimizer
 
 
@@ -84,7 +84,7 @@ class Choices:
         if replace(choice, auto=None) == replace(present, auto=None):
             self._workers.keeper.configure(method=choice, saves_method=True)
             return
-        if choice.keeps_workers_identical and self._workers.keeper.monitor.data_skew.is_certain:
+        if choice.keeps_workers_identical and self._workers.monitor.data_skew.is_certain:
             _shrink_second_moments(self._workers.keeper)
         self._changes.set_method(choice)
 
@@ -98,10 +98,8 @@ class Choices:
     def heed_adalora(self) -> None:
         """Begin with identical workers if the model has AdaLoRA's singular values."""
         context = self._workers.context
-        names = [*context.inventory.shared()]
-        names += [
-            name for model in context.inventory.models for name, _ in model.named_parameters()
-        ]
+        in_models = [*dict(model.named_parameters()) for model in context.inventory.models]
+        names = *context.inventory.shared(), *in_models
         may_differ = context.has_rounds or context.method.auto is not None
         if not (may_differ and any(".lora_E." in name for name in names)):
             return
@@ -118,7 +116,7 @@ class Choices:
         context = self._workers.context
         if self.falls_back and context.has_rounds:
             self._member = self._member or Member(context)
-            risk = self._member.note_step(self._workers.keeper.monitor.risk)
+            risk = self._member.note_step(self._workers.monitor.risk)
             if ends(risk, context.method):
                 self._optimizer._defer(partial(self._fall_back, risk, self._member))
 
@@ -139,12 +137,14 @@ class Choices:
             self._changes.checked_keeper(method)
         except (TypeError, ValueError, RuntimeError) as error:
             raise self._refusal(risk, str(error).partition(";")[0]) from None
-        if self._has_any_rank_skipped():
+        context = self._workers.context
+        with context.guard.hold():
+            (has_skipped,) = largest(context, [not self._optimizer.step_applied])
+        if has_skipped:
             return
         if risk is Risk.DATA:
             _shrink_second_moments(self._workers.keeper)
         if risk is Risk.FROZEN:  # the mean model lacks those that an engine with masters holds
-            context = self._workers.context
             frozen = context.diagnostics.frozen.tensors(context.inventory)
             with context.guard.hold():
                 average_differing(context, list(frozen.values()))
@@ -153,16 +153,8 @@ class Choices:
             self.on_risk(reason)
             return
         if member.is_first_to_announce():
-            self._workers.keeper.monitor.log.reason_for_change = reason
+            self._workers.monitor.log.reason_for_change = reason
         self._changes.set_method(method)
-
-    def _has_any_rank_skipped(self) -> bool:
-        context = self._workers.context
-        has_skipped = not self._optimizer.step_applied
-        with context.guard.hold():
-            for level in *context.transport.levels(), context.shards:
-                has_skipped = bool(gather_numbers(level, [has_skipped]).any())
-        return has_skipped
 
     def _refusal(self, risk: Risk, obstacle: str) -> ValueError:
         context = self._workers.context

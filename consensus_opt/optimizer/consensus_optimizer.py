@@ -340,7 +340,6 @@ class ConsensusOptimizer(torch.optim.Optimizer):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _begin_step(self, has_closure: bool, is_compiled: bool) -> Step:
-        """Do all that comes before the inner optimizer's update."""
         has_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
         if has_gpu and torch.cuda.is_current_stream_capturing():
             raise RuntimeError(
@@ -367,7 +366,6 @@ class ConsensusOptimizer(torch.optim.Optimizer):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _end_step(self, step: Step) -> None:
-        """Do all that follows the inner optimizer's update."""
         self._keeper.after_update(step)
         self._choices.after_step()
         if self._keeper.context.timer.is_exposure_due:

@@ -62,7 +62,6 @@ class ScaledStep(Step):
         self.scale = None
 
     def _update(self, /, *arguments: Any, **keywords: Any) -> Any:
-        """Take the inner step, or skip it after an overflow."""
         if self.found_inf is not None and self._unscales:
             self._inner.grad_scale, self._inner.found_inf = self.scale, self.found_inf
             try:

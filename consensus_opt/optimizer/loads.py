@@ -39,7 +39,6 @@ class Loads:
         keep(optimizer.register_load_state_dict_post_hook(self._note_state))
 
     def remove(self) -> None:
-        """Remove the hooks."""
         self._hooks.close()
 
     def _note_state(self, _: Any) -> None:

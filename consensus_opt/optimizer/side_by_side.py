@@ -6,12 +6,10 @@ from consensus_opt.rounds.side_by_side import SideBySide
 
 
 class _Group(SideBySide):
-    def __init__(self, ranks: object) -> None:
-        super().__init__(ranks)
-        self.size = 0
-        self.found = Risk.NONE
-        self.due = Risk.NONE
-        self.is_announced = False
+    size = 0
+    found = Risk.NONE
+    due = Risk.NONE
+    is_announced = False
 
 
 class Member:

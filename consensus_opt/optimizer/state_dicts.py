@@ -3,7 +3,6 @@
 import json
 from collections import OrderedDict
 from collections.abc import Iterable
-from itertools import chain
 from typing import Any, SupportsIndex
 
 import numpy as np
@@ -141,8 +140,8 @@ def in_own_order(state: dict[str, Any], keeper: Keeper) -> dict[str, Any]:
 
 def reassign(carried: dict[str, Any], keeper: Keeper) -> None:
     """Give each parameter its own state, where a bare optimizer has loaded it in another order."""
-    before = list(chain(*carried.get("names", [])))
-    now = list(chain(*_names(keeper)))
+    before = [*group for group in carried.get("names", [])]
+    now = [*group for group in _names(keeper)]
     if before != now and sorted(before) == sorted(now):
         inner = keeper.context.engine.optimizer
         held = [p for group in inner.param_groups for p in group["params"]]

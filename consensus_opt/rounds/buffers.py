@@ -54,11 +54,8 @@ class BufferStore:
     ) -> Flat:
         """Return scratch space that all calls with this name share.
 
-        Args:
-            name: The key of the scratch space.
-            groups: Each gets one view, as large as its tensors together, with their batch shape.
-            cast: The dtype of the space; by default that of each group.
-            multiple: Each buffer is padded to a multiple of so many elements.
+        Each of the ``groups`` gets one view, as large as its tensors together, with their batch
+        shape. It has their dtype, or ``cast``. Buffers are padded to a ``multiple`` of elements.
         """
         sizes: dict[tuple[torch.device, torch.dtype], list[int]] = {}
         for group in groups:
@@ -76,7 +73,6 @@ class BufferStore:
         return Flat(buffers, views)
 
     def values(self) -> dict[str, Values]:
-        """Return the buffers by name and parameter."""
         return self._loaded | {
             name: dict(zip(map(id, found.owners), found.tensors, strict=True))
             for name, found in self._found.items()

@@ -62,9 +62,7 @@ class Context:
     """The context of one worker, or of all stacked workers.
 
     Attributes:
-        inventory: Names the tensors.
         shards: Reaches the other shards of this replica (contract C7).
-        guard: Lets one collective call run at a time.
         diagnostics: Warns of misconfiguration; no result depends on it.
         latest_mean: Keeps the mean of each round, if ``consensus-opt run`` asks for it.
         join: The policy for uneven inputs, "continue" or "stop"; None outside join().
@@ -113,7 +111,6 @@ class Context:
 
     @cached_property
     def is_rank_0(self) -> bool:
-        """Whether this is the first rank of the first worker."""
         return self.job.is_rank_0
 
     def spell(self, name: str, value: object) -> str:
@@ -122,7 +119,6 @@ class Context:
 
     @cached_property
     def job(self) -> JobDescription:
-        """The job in plain values, as the log takes it."""
         return JobDescription.of(self.method, self.transport, self.shards, self.total_steps)
 
     @cached_property

@@ -95,14 +95,6 @@ class Engine:
         """Guess from its settings whether the optimizer is adaptive, as Adam is."""
         return any("betas" in group or "eps" in group for group in self.optimizer.param_groups)
 
-    def momentum(self) -> float:
-        """Return the slowest decay with which the optimizer remembers a gradient's direction."""
-        found: list[Any] = [0.0]
-        for group in self.optimizer.param_groups:
-            betas = group.get("betas") or ()
-            found += [*betas[: 1 if has_second_moment(group) else None], group.get("momentum")]
-        return max(float(each) for each in found if isinstance(each, float | Tensor))
-
     def spell(self, name: str, value: object) -> str:
         """Return how the user sets an option here; warnings give their advice in this form."""
         return f"{name}={value!r}"

@@ -35,11 +35,7 @@ _ALIGNMENT = 8
 class Flight:
     """One round: ``launch``, ``wait`` for its messages, then ``applying``.
 
-    Args:
-        context: The context of this worker.
-        start: The state from which the round begins.
-        plan: The decisions of the round.
-        write_back: Holds the values to send, and applies the result.
+    It begins from the state ``start``.
 
     Attributes:
         gives_average: Whether each worker ends exactly at the average.
@@ -92,9 +88,8 @@ class Flight:
     def launch(self, sends: Sequence[Tensor] = (), check: Preamble | None = None) -> None:
         """Start the parameters' buckets, then those of the extensions' ``sends``.
 
-        Args:
-            sends: Tensors that are averaged in place with the parameters, in the foreground.
-            check: The check between ranks, if it runs in the background with the round.
+        The latter are averaged in place, in the foreground. A ``check`` between ranks runs in the
+        background with the round.
         """
         transport = self.context.transport
         buckets = self._buckets()

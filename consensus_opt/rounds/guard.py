@@ -33,12 +33,7 @@ class Guard:
 
     @contextmanager
     def hold(self) -> Iterator[None]:
-        """Hold around a collective call, without autocast; messages in flight complete first.
-
-        Raises:
-            RuntimeError: If another collective call is running.
-            PeerError: After an interrupted call.
-        """
+        """Hold around a collective call, without autocast; messages in flight complete first."""
         if self.held_since is not None:
             raise RuntimeError(
                 f"the optimizer was called while rank {self._rank} is in step(), averaged(), "

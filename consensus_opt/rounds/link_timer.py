@@ -18,9 +18,7 @@ from consensus_opt.transports.transport import Transport
 class TimedRound:
     """The moments of one round, each noted by the thread in which it happens.
 
-    Args:
-        transport: Carries the round.
-        is_ahead: Whether the payload travels beside the header, and not after it.
+    It ``is_ahead`` if the payload travels beside the header, and not after it.
     """
 
     def __init__(self, transport: Transport, is_ahead: bool) -> None:

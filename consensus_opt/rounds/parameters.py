@@ -151,7 +151,7 @@ class Inventory(Announcer):
         return ignored | {id(tensor) for name, tensor in chain(*found[1:]) if name in flagged}
 
     def _ignored_by_ddp(self) -> Iterator[int]:
-        for module in (each for model in self.models for each in model.modules()):
+        for module in (*model.modules() for model in self.models):
             if ignored := set(getattr(module, "_ddp_params_and_buffers_to_ignore", ())):
                 found = (*module.named_parameters(), *module.named_buffers())
                 yield from (id(tensor) for name, tensor in found if {name, f".{name}"} & ignored)

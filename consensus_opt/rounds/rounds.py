@@ -14,7 +14,6 @@ applies either kind.
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
-from itertools import chain
 from typing import Any, NamedTuple
 
 import torch
@@ -226,7 +225,7 @@ class Rounds(Keeper):
     # ------------------------------------------------------------------ a round
 
     def sends(self, at: State) -> list[list[Tensor]]:
-        return list(chain(*(each.sends(self.context, at) for each in self._extensions)))
+        return [*each.sends(self.context, at) for each in self._extensions]
 
     @contextmanager
     def _in_round(self) -> Iterator[None]:
@@ -380,7 +379,6 @@ class Rounds(Keeper):
         self._has_launched = True
 
     def answer(self) -> Call:
-        """In ``join()``, shadow the other ranks' next handshake and round; return their call."""
         self.begin_call()
         self._start_once()
         context = self.context
@@ -402,7 +400,6 @@ class Rounds(Keeper):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def report_loss(self, loss: Any) -> None:
-        """Accumulate the loss of a step, if the method weights workers by their loss."""
         if self.context.method.weighs_by == "loss":
             own = statistics.loss_of_step(self.context, loss)
             self.assign(loss=statistics.with_step(self.state.loss, own))
@@ -456,7 +453,6 @@ class Rounds(Keeper):
     # ------------------------------------------------------------------ other weights
 
     def save(self) -> dict[str, Any]:
-        """Return the state for a checkpoint; other ranks need not call it."""
         if self.checks.deferred is not None and self.checks.deferred.check.not_finite():
             self.drain()  # it raises, before NaN replaces the last good checkpoint
         launched = self.state.launched
@@ -494,7 +490,6 @@ class Rounds(Keeper):
         self.checks.has_agreed &= not self.context.method.adds_differences  # a part is skipped
 
     def _forget_flight(self) -> None:
-        """Forget the round in flight, and the check that was sent with it."""
         self._flight = None
         self.checks.deferred = None
 
@@ -574,7 +569,7 @@ class Rounds(Keeper):
         route.check_within_worker()
 
     def check_models(self) -> None:
-        layers = (module for model in self.context.inventory.models for module in model.modules())
+        layers = (*model.modules() for model in self.context.inventory.models)
         if any(isinstance(m, nn.SyncBatchNorm) and m.process_group is None for m in layers):
             warn(
                 "model has SyncBatchNorm layers, which synchronize ranks in each forward and "
@@ -660,7 +655,6 @@ class Rounds(Keeper):
         self._backups = [(each, self._scratch.copy_of(n, each)) for n, each in written.items()]
 
     def free_scratch(self) -> None:
-        """Free the scratch buffers of rounds, unless a round is in flight."""
         if self._flight is None:
             self._scratch = BufferStore()
 

@@ -78,7 +78,6 @@ class Lap(NamedTuple):
 
     Attributes:
         clock: The clock at its end.
-        steps: The number of its steps.
         seconds: How long they took together.
         waited: The part of that in which this package waited for messages, of any optimizer.
         is_exposed: Whether no wait can have surfaced anywhere else.
@@ -129,14 +128,12 @@ class Stopwatch:
         self.running = _Running(now(device), clock, device)
 
     def stop(self, clock: int) -> None:
-        """End the running lap, if there is one."""
         lap = self.running
         self.running = None
         if lap is not None:
             self._ended.append((lap, _Span(lap.begun, now(lap.device)), clock))
 
     def lap(self, clock: int, device: torch.device) -> None:
-        """End the running lap, if there is one, and begin the next."""
         self.stop(clock)
         self.start(clock, device)
 
@@ -265,7 +262,6 @@ class StepTimer:
         self._stopwatch.start(clock, device)
 
     def stop(self, clock: int) -> None:
-        """End that lap, if there is one."""
         self._stopwatch.stop(clock)
         for lap in self._stopwatch.take():
             computed, hidden = lap.computed, 0.0

@@ -57,7 +57,6 @@ class WriteBack:
         return (values := self.x.read(bucket)), values
 
     def write(self, bucket: int, result: Tensor) -> None:
-        """Keep the result of a bucket."""
         self.x.write(bucket, result)
 
     def tensors(self) -> list[Tensor]:

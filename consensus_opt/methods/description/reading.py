@@ -18,6 +18,7 @@ from consensus_opt.methods.description.syntax import (
 )
 from consensus_opt.methods.description.writing import as_json, as_keyword, described
 from consensus_opt.migrations.descriptions import upgrade_description
+lazy from consensus_opt.methods.description import validation  # pydantic is slow to import
 
 Check = Callable[[Method, Settings], object]
 """Raises if a method does not go with the further settings, or with the place that reads it."""
@@ -52,8 +53,6 @@ def read(
     settings: Settings, check: Check = lambda *_: None, **options: Any
 ) -> tuple[Method, Settings]:
     """Return the method, and the values of the further keys, whose annotations ``options`` has."""
-    from consensus_opt.methods.description import validation  # pydantic is slow to import
-
     name = settings.get("method")
     given = {key: value for key, value in settings.items() if key != "method"}
     if ":" in str(name) and isinstance(name, str):  # the script's own subclass of Method
@@ -77,7 +76,7 @@ def read(
         return attempt(given)
     except Refusal as refusal:
         if not refusal.given and not refusal.advice:
-            refusal.given, refusal.advice = _at_fault(given, attempt, validation.EXAMPLES)
+            refusal.given, refusal.advice = _at_fault(given, attempt)
         raise
 
 
@@ -95,15 +94,16 @@ def _recipe(name: object) -> Callable[..., Method]:
     return known[squeezed(name)]
 
 
-def _at_fault(given: Settings, attempt: Any, examples: Settings) -> tuple[Settings, Settings]:
+def _at_fault(given: Settings, attempt: Any) -> tuple[Settings, Settings]:
     """Return the arguments that have to go, or else one that an example cures, and that example."""
     found = {}
     for key, value in given.items():
         with suppress(Refusal):
             attempt({name: each for name, each in given.items() if name != key})
             found[key] = value
-    for key in () if found else sorted(given.keys() & examples.keys()):
+    for key in () if found else sorted(given.keys() & validation.EXAMPLES.keys()):
+        example = {key: validation.EXAMPLES[key]}
         with suppress(Refusal):
-            attempt(given | {key: examples[key]})
-            return {key: given[key]}, {key: examples[key]}
+            attempt(given | example)
+            return {key: given[key]}, example
     return found or given, {}

@@ -8,7 +8,6 @@ left alone otherwise, so that neither a frozen base nor the model of identical w
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from itertools import chain
 from typing import Any, Literal
 
 import torch
@@ -60,7 +59,7 @@ class MeanModel:
 
     def __init__(self, inner: Any, keeper: Keeper) -> None:
         self._inner = inner
-        self._keeper = keeper
+        self.keeper = keeper
         self.models = keeper.context.inventory.models
         self.has_modes = all(callable(getattr(inner, mode, None)) for mode in ("train", "eval"))
         self.in_place: Buffers | None = None
@@ -68,10 +67,6 @@ class MeanModel:
         self.around: Callable[[bool], AbstractContextManager[Any]] = nullcontext
         self.other_buffers: Literal["mean", "rank 0", "local"] = "mean"
         self.set_aside: Mapping[int, Tensor] = {}
-
-    def follow(self, keeper: Keeper) -> None:
-        """Use the keeper of a new method."""
-        self._keeper = keeper
 
     def exactly(self) -> AbstractContextManager[None]:
         """Return a block in which the mean is formed in full precision, whatever the method."""
@@ -99,12 +94,12 @@ class MeanModel:
         That holds for identical workers without running statistics. The call then needs no other
         rank, just as without the wrapper.
         """
-        layers = (module for model in self.models for module in model.modules())
+        layers = (*model.modules() for model in self.models)
         has_statistics = (getattr(layer, "track_running_stats", False) for layer in layers)
-        return self.has_modes and self._keeper.are_identical and not any(has_statistics)
+        return self.has_modes and self.keeper.are_identical and not any(has_statistics)
 
     def train(self) -> None:
-        self._keeper.monitor.saves.stop()  # this script knows of the mean model
+        self.keeper.monitor.saves.stop()  # this script knows of the mean model
         self._evaluation.close()
         if self.in_place is None and self.has_modes:
             self._inner.train()
@@ -125,12 +120,12 @@ class MeanModel:
             self._enter(buffers, own, warns)
 
         with entered:
-            self._keeper.workers.atomically(put, lambda: own.close)
+            self.keeper.workers.atomically(put, lambda: own.close)
             stack.enter_context(entered.pop_all())
 
     def _enter(self, buffers: Buffers, stack: ExitStack, warns: bool) -> None:
         modes = Modes(self.models)
-        context = self._keeper.context
+        context = self.keeper.context
         at_first = Snapshot([], modes.written)
         adapters = Adapters(self.models)
         with ExitStack() as undo:
@@ -153,7 +148,7 @@ class MeanModel:
             if modes.modules:  # their eval() may have put in other weights, such as an EMA
                 self._average_again()
             stack.callback(undo.pop_all().close)
-        self._keeper.monitor.log.note_mean_model()
+        self.keeper.monitor.log.note_mean_model()
 
     def synchronize(self, buffers: Buffers, may_estimate: bool = False) -> None:
         """Set all workers to the mean; it ``may_estimate`` that if the method allows it."""
@@ -164,12 +159,12 @@ class MeanModel:
             self._replace(buffers, may_estimate)
 
         with self.around(True):
-            self._keeper.workers.atomically(replace, self._savepoint)
+            self.keeper.workers.atomically(replace, self._savepoint)
 
     def _savepoint(self) -> Callable[[], None]:
         """Copy what ``synchronize()`` overwrites, and return what restores it."""
-        if self._keeper.context.method.delay:
-            self._keeper.apply_flight()
+        if self.keeper.context.method.delay:
+            self.keeper.apply_flight()
         return Snapshot(self.models, [*self._trained(), *self._untrained().values()]).restore
 
     def distances(self) -> dict[int, float]:
@@ -191,37 +186,36 @@ class MeanModel:
 
     def _handshake(self, call: Call, buffers: Buffers = "average") -> None:
         """Apply a delayed round that is still in flight, and compare the ranks."""
-        keeper = self._keeper
-        context = self._keeper.context
+        context = self.keeper.context
         if buffers != "average":
             context.check_outside_join(f"buffers={buffers!r}")
         check_buffers(buffers, self.models)
         if context.method.delay:
-            keeper.begin_call()
-            keeper.apply_flight()
+            self.keeper.begin_call()
+            self.keeper.apply_flight()
         with context.guard.hold():
             untrained = self._frozen() if call is Call.DISTANCE else self._untrained()
             policy = {"buffers": buffers if isinstance(buffers, str) else "Recompute"}
-            keeper.checks.before_call(
+            self.keeper.checks.before_call(
                 call, layouts(context, "untrained parameter", untrained) | policy
             )
 
     def _replace(self, buffers: Buffers, may_estimate: bool = False) -> None:
-        with self._keeper.writing(), Modes(self.models).training():
+        with self.keeper.writing(), Modes(self.models).training():
             make_writable(self.models)
             self._average(buffers, may_estimate)
-            self._keeper.drop_flight()
+            self.keeper.drop_flight()
             self.recompute(buffers)
-        self._keeper.monitor.log.note_mean_model()
+        self.keeper.monitor.log.note_mean_model()
 
     def recompute(self, buffers: Buffers) -> None:
         """Give BatchNorm the statistics of the current parameters, if ``buffers`` asks for it."""
         if isinstance(buffers, Recompute):
             for model in self.models:
-                buffers.run(model, self._keeper.context.transport)
+                buffers.run(model, self.keeper.context.transport)
 
     def _measure(self) -> dict[int, float]:
-        context = self._keeper.context
+        context = self.keeper.context
         with context.guard.hold():
             parameters = self._parameters(self._frozen())
             measured = means.distances(context, parameters)
@@ -231,16 +225,16 @@ class MeanModel:
         if sys.is_finalizing():  # a block that was never left ends with Python
             return
         modes.restore(in_training.restore, at_first.restore)
-        self._keeper.context.refresh()
+        self.keeper.context.refresh()
 
     # ------------------------------------------------------------------ what is averaged
 
     def _trained(self) -> list[Tensor]:
-        return self._keeper.context.trained(self._keeper.state.moved)
+        return self.keeper.context.trained(self.keeper.state.moved)
 
     def _frozen(self) -> Named:
         """Return the optimizer's parameters that rounds leave out."""
-        context = self._keeper.context
+        context = self.keeper.context
         trained = set(map(id, self._trained()))
         context.engine.refresh()  # modules may hold copies derived from the parameters
         found = context.inventory.shared().items()
@@ -248,23 +242,23 @@ class MeanModel:
 
     def _untrained(self) -> Named:
         """Return the tensors that the mean model averages like parameters, and rounds do not."""
-        context = self._keeper.context
+        context = self.keeper.context
         found = self._frozen()
         if self.has_modes:  # what it evaluates is made from parameters and state
-            state = chain(*averaged_state(context.engine.state, self._trained()))
+            state = [*each for each in averaged_state(context.engine.state, self._trained())]
             found |= {f"state {i}": tensor for i, tensor in enumerate(state)}
         others = context.inventory.untrained().items()
         return found | {f"{name} of the models": p for name, p in others if has_mean(p)}
 
     def _parameters(self, untrained: Named) -> list[Tensor]:
         """Return the trained parameters and the others, as far as workers differ; collective."""
-        levels = self._keeper.context.transport.levels()
+        levels = self.keeper.context.transport.levels()
         found = [untrained[name] for name in common(levels, untrained)] if untrained else []
         return self._differing([*self._trained(), *found], levels)
 
     def _differing(self, tensors: Sequence[Tensor], levels: Sequence[Transport]) -> list[Tensor]:
         """Return the tensors that are not bitwise identical on these ranks; a collective call."""
-        return differing(tensors, levels, self._keeper.context.shards)
+        return differing(tensors, levels, self.keeper.context.shards)
 
     @torch.no_grad()
     def _average(
@@ -274,14 +268,14 @@ class MeanModel:
 
         Every rank of a sharded replica has its own shard of the parameters, and all buffers.
         """
-        context = self._keeper.context
+        context = self.keeper.context
         ranks = [*context.transport.levels(), context.shards]
         with context.guard.hold():
             parameters = self._parameters(self._untrained())
             if snapshot is not None:
-                snapshot.add([*self._keeper.own_parameters(), *parameters])
+                snapshot.add([*self.keeper.own_parameters(), *parameters])
             if parameters and may_estimate and not context.method.exact_mean:
-                estimated = write_estimates(self._keeper)
+                estimated = write_estimates(self.keeper)
                 parameters = [each for each in parameters if id(each) not in estimated]
             self._mean(parameters, [context.transport])
             found = common_buffers(context, ranks) if buffers != "local" else []
@@ -290,7 +284,7 @@ class MeanModel:
                 found = [each for each in found if id(each) not in others]
             unequal = self._differing(found, ranks)
             unequal = without_nan(context, unequal, ranks)
-            if self._keeper.state.clock and not others:
+            if self.keeper.state.clock and not others:
                 warn_of_learning(context, unequal)
             of_worker_0 = without_mean(unequal, ranks)
             of_worker_0 |= {id(each): each for each in unequal if id(each) in others}
@@ -303,7 +297,7 @@ class MeanModel:
 
     @torch.no_grad()
     def _average_again(self) -> None:
-        context = self._keeper.context
+        context = self.keeper.context
         with context.guard.hold():
             unequal = self._differing(self._trained(), context.transport.levels())
             if unequal:
@@ -313,7 +307,7 @@ class MeanModel:
     @torch.no_grad()
     def state_dict_of(self, model: nn.Module) -> dict[str, Any]:
         """Return the swapped-in mean's state dict; average other optimizers' parameters in it."""
-        context = self._keeper.context
+        context = self.keeper.context
         state = model.state_dict()
         levels = context.transport.levels()
         held = model.state_dict(keep_vars=True)
@@ -327,7 +321,7 @@ class MeanModel:
         return state
 
     def _mean(self, tensors: Sequence[Tensor], transports: Sequence[Transport]) -> None:
-        buckets = self._keeper.context.cut(tensors)
+        buckets = self.keeper.context.cut(tensors)
         for transport in transports:
             if transport.size > 1:
                 Pipeline(transfers(transport, buckets, None), transport.window).wait()

@@ -114,7 +114,7 @@ def _is_unit(buffer: Tensor) -> bool:
 @without_autocast()
 def fit_spectral_norms(models: Sequence[nn.Module]) -> None:
     """Fit the singular vectors of torch's two ``spectral_norm`` to the weights in place."""
-    for module in (each for model in models for each in model.modules()):
+    for module in (*model.modules() for model in models):
         for hook in (h for h in module._forward_pre_hooks.values() if isinstance(h, SpectralNorm)):
             for _ in range(_POWER_ITERATIONS):
                 hook.compute_weight(module, do_power_iteration=True)

@@ -25,7 +25,7 @@ class Modes:
     """
 
     def __init__(self, models: Sequence[nn.Module]) -> None:
-        found = (module for model in models for module in model.modules())
+        found = (*model.modules() for model in models)
         own = [m for m in found if {type(m).train, type(m).eval} - _PLAIN]
         self.modules = list(nn.ModuleList(own).modules())[1:]
         self.written = [p for m in own for p in m.parameters(_is_layer(m)) if has_mean(p)]
@@ -87,7 +87,7 @@ class Adapters:
 
     def _current(self) -> dict[Any, list[str]]:
         """Leave out the layers that ZeRO stage 3 has emptied, into which nothing can be merged."""
-        modules = (module for model in self._models for module in model.modules())
+        modules = (*model.modules() for model in self._models)
         layers = (m for m in modules if "merged_adapters" in vars(m))
         whole = (m for m in layers if all(p.numel() for p in m.parameters()))
         return {layer: list(vars(layer)["merged_adapters"]) for layer in whole}

@@ -14,13 +14,8 @@ from consensus_opt.transports.transport import total
 class Scaling:
     """Knows where the layers lie in the parameters of a round.
 
-    Args:
-        optimizer: A ``ConsensusOptimizer``.
-        normalize: True if each parameter is a layer, or the model whose layers lie in a single one.
-        buffers: Those of the mean model.
-
-    Raises:
-        ValueError: If the layers cannot be told apart, or BatchNorm's statistics would be stale.
+    ``normalize`` is True if each parameter is a layer, or the model whose layers lie in a single
+    one. ``buffers`` are those of the mean model.
     """
 
     def __init__(self, optimizer: Any, normalize: bool | nn.Module, buffers: Buffers) -> None:

@@ -28,7 +28,7 @@ class Snapshot:
 
     def __init__(self, models: Sequence[nn.Module], tensors: Iterable[Tensor] = ()) -> None:
         make_writable(models)
-        modules = (each for model in models for each in model.modules())
+        modules = (*model.modules() for model in models)
         # TorchScript keeps its buffers elsewhere.
         self._buffers = [(m, dict(m._buffers)) for m in modules if hasattr(m._buffers, "update")]
         self.values: dict[int, tuple[Tensor, Tensor, Tensor]] = {}
@@ -97,7 +97,7 @@ class Overwritten:
 def make_writable(models: Sequence[nn.Module]) -> None:
     """Replace buffers that were made in inference mode, and cannot be written outside of it."""
     with torch.inference_mode(False):
-        for module in (each for model in models for each in model.modules()):
+        for module in (*model.modules() for model in models):
             for name, buffer in module.named_buffers(recurse=False):
                 if buffer.is_inference():
                     module._buffers[name] = buffer.clone()

@@ -2,10 +2,9 @@
 
 import math
 import sys
-from collections.abc import Iterator
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from consensus_opt.compression.checksums import checksum
 from consensus_opt.log import warn
@@ -59,13 +58,10 @@ class MeanModelWatch:
             n: local(t).detach() for n, t in named if id(t) in buffers and t.is_floating_point()
         }
 
-    def _modules(self) -> Iterator[nn.Module]:
-        return (module for model in self._inventory.models for module in model.modules())
-
     def _watched(self) -> list[Tensor]:
         """Return what is restored, without caches, observers, and what other optimizers write."""
         skipped = {key for later in self._snapshots[-1].later for key in later.values}
-        for module in self._modules():
+        for module in (*model.modules() for model in self._inventory.models):
             observes = type(module).__module__.startswith("torch.ao.quantization")
             for name, buffer in module.named_buffers(recurse=False):
                 if observes or name in module._non_persistent_buffers_set:

@@ -5,7 +5,6 @@ the check, and sends it with its payload.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import chain
 from typing import NamedTuple
 
 import torch
@@ -157,7 +156,7 @@ class Checks:
                 again = self._compare(self._check(call, at, _sizes(at, sends), sends, lr), at)
                 agreed = agreed._replace(measurements=again.measurements)
         x.load()
-        return Start(agreed, x, list(chain(*sends)))
+        return Start(agreed, x, [*each for each in sends])
 
     def wait(self) -> None:
         """Wait for the round in flight, and evaluate the check that was sent with it."""

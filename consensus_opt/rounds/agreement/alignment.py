@@ -3,7 +3,6 @@
 import json
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import chain
 
 import torch
 from torch import Tensor
@@ -37,7 +36,7 @@ def differing(
     positions = _differing_positions(tensors, levels) if tensors else []
     if shards is not None and shards.size > 1:
         of_shards = gather_texts(shards, json.dumps(positions))
-        positions = list(chain(*map(json.loads, of_shards)))
+        positions = [*json.loads(text) for text in of_shards]
     unequal = set(positions)
     return distinct(tensor for position, tensor in enumerate(tensors) if position in unequal)
 

@@ -7,7 +7,7 @@ streamed round the first three run in the background with the payload; see ``str
 import json
 import time
 from collections.abc import Callable, Sequence
-from itertools import chain
+from itertools import batched
 from operator import attrgetter
 from typing import cast
 
@@ -54,7 +54,6 @@ class Check:
 
     Args:
         state: This worker's state, with the clock of the call.
-        call: What this rank is about to do.
         extra: Describes what else has to be identical.
         sends: What extensions send with each parameter.
         lr: The learning rate that this rank proposes.
@@ -98,7 +97,7 @@ class Check:
         self._their_texts: list[str] = []
         self.not_finite: Callable[[], int] = lambda: 0
         if call in (*_AVERAGING, Call.ENDED) and context.transport.size > 1:
-            sent = list(chain(*sends))
+            sent = [*each for each in sends]
             searched = parameters.searched.gathered() + searched_views(sent)
             self.not_finite = finite.start_count(parameters.x.tensors + sent, searched)
         self._measurement: Callable[[], Tensor] | None = None
@@ -140,7 +139,6 @@ class Check:
         )
 
     def _start_measurement(self, state: State, meter: Meter, is_ahead: bool) -> None:
-        """Start to measure this worker for a streamed round."""
         if not is_ahead:  # the parameters may have changed since the update
             meter.latest = None
         probe = parts.probe(self._context, state, self._x, meter.runs)
@@ -199,7 +197,7 @@ class Check:
         if self._difference is not None and self._difference.field != "call":
             texts = [self._texts[self._difference.field]]
             for level in self._levels:
-                texts = list(chain(*map(json.loads, gather_texts(level, json.dumps(texts)))))
+                texts = [*json.loads(each) for each in gather_texts(level, json.dumps(texts))]
             self._their_texts = texts
         self.on_end()
 
@@ -306,10 +304,9 @@ class Check:
             extras_match=(of_all if agreed.call is Call.STEP else agreed).extras_match,
         )
 
-    def _by_rank(self) -> list[list[Header]]:
+    def _by_rank(self) -> list[tuple[Header, ...]]:
         """Return for each rank of a worker the headers of that rank in all workers."""
-        size = self._context.transport.size
-        return [self.headers[start : start + size] for start in range(0, len(self.headers), size)]
+        return list(batched(self.headers, self._context.transport.size, strict=True))
 
     def _monitor(self, headers: dict[int, Header]) -> None:
         context = self._context

@@ -56,8 +56,6 @@ class Header(NamedTuple):
     Attributes:
         fingerprint: Hash of what must be identical on all workers.
         call: Index into ``CALLS``.
-        clock: Calls of ``step()`` so far.
-        exchanges: Exchanges so far: the phase of a time-varying topology.
         lr: Largest learning rate of the parameter groups.
         extra: Hash of what the call sends beside the parameters.
         sample: Checksum of some values of parameters or gradients, for the diagnostics.

@@ -57,7 +57,8 @@ class ControlVariates(Extension):
     def after_update(self, context: Context, state: State, step: Step) -> None:
         """Store first gradients only now: an optimizer initializes only an empty state."""
         for parameter, gradient in self._first.items():
-            prepare(parameter, held := context.engine.state[parameter])
+            held = context.engine.state[parameter]
+            held.setdefault(VARIATE, torch.zeros_like(parameter))
             held[MEAN], held[STEPS] = gradient, 1
 
     def sends(self, context: Context, state: State) -> list[list[Tensor]]:
@@ -90,13 +91,6 @@ class ControlVariates(Extension):
         for held in sent:
             held[STEPS] = 0
         return {}
-
-
-def prepare(parameter: Tensor, held: dict[str, Any]) -> None:
-    """Initialize the missing state of one parameter."""
-    for name in (VARIATE, MEAN):
-        held.setdefault(name, torch.zeros_like(parameter))
-    held.setdefault(STEPS, 0)
 
 
 def of(state: Mapping[Any, Any]) -> Variates:

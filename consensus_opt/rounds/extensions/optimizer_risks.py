@@ -12,13 +12,12 @@ from consensus_opt.rounds.state import State
 class OptimizerRisks(Extension):
     """Examines the settings and the first updates, and adds what it finds to ``risks``."""
 
-    def __init__(self) -> None:
-        self._trust_ratio: TrustRatio | None = None
+    _trust_ratio: TrustRatio | None = None
 
     def before_update(self, context: Context, state: State, step: Step) -> None:
         if self._trust_ratio is None and context.transport.size > 1:
             self._trust_ratio = TrustRatio(context.engine.base_optimizer)
-            context.diagnostics.risks |= _in_settings(context)
+            _note_settings(context)
             self._note_verdict(context)
         if self._trust_ratio is not None and self._trust_ratio.is_found is None:
             note = partial(self._trust_ratio.note_gradients, context.transport.batch)
@@ -34,12 +33,9 @@ class OptimizerRisks(Extension):
             context.diagnostics.risks.add(Risk.TRUST_RATIO)
 
 
-def _in_settings(context: Context) -> set[Risk]:
-    method = context.method
+def _note_settings(context: Context) -> None:
     groups = context.engine.base_optimizer.param_groups
-    found = set()
-    if method.translate and any(group.get("lr") is None for group in groups):
-        found.add(Risk.NO_RATE)
-    if context.transport.size > most_workers(method):
-        found.add(Risk.WORKERS)
-    return found
+    if context.method.translate and any(group.get("lr") is None for group in groups):
+        context.diagnostics.risks.add(Risk.NO_RATE)
+    if context.transport.size > most_workers(context.method):
+        context.diagnostics.risks.add(Risk.WORKERS)

@@ -39,7 +39,6 @@ class QuasiGlobalMomentum(Extension):
     """Sets the ``"momentum_buffer"`` of SGD or RMSprop. Memory: two more models during a step."""
 
     def before_step(self, context: Context, state: State, step: Step) -> None:
-        """Copy the parameters and the momentum before the step."""
         lr, held = context.engine.lr(), context.engine.state
         # A round undoes a distance that grew at the learning rate of the period's start.
         faster = max(1.0, state.period.own_lr / lr) if lr > 0 and is_due(context, state) else 1.0

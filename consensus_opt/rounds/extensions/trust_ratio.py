@@ -147,7 +147,8 @@ def _with_wrappers(optimizer: Any) -> list[Any]:
     _extend(found, lambda each: getattr(each, "__dict__", {}).values())
     if UNDER_PREFIX.is_set():
         _extend(found, _holders)
-    return [each for each in found if each is optimizer or not _is_from(each, "consensus_opt.")]
+    others = (each for each in found[1:] if not type(each).__module__.startswith("consensus_opt."))
+    return [optimizer, *others]
 
 
 def _extend(found: list[Any], neighbours: Callable[[Any], Iterable[Any]]) -> None:
@@ -170,12 +171,8 @@ def _is_optimizer(value: Any) -> bool:
     return callable(getattr(kind, "step", None)) and not is_other
 
 
-def _is_from(value: Any, package: str) -> bool:
-    return type(value).__module__.startswith(package)
-
-
 def _is_known(optimizer: Any) -> bool:
-    return _is_from(optimizer, "torch.optim.")
+    return type(optimizer).__module__.startswith("torch.optim.")
 
 
 def _is_adaptive(optimizer: Any) -> bool:

@@ -12,7 +12,4 @@ def curves_of(log: RunLog, number: int = 0) -> dict[str, float]:
 
 def latest_curves(optimizers: int = 1) -> dict[str, float]:
     """Return those of the optimizers that have taken the latest steps."""
-    found: dict[str, float] = {}
-    for number, log in enumerate(latest_logs(optimizers)):
-        found |= curves_of(log, number)
-    return found
+    return {**curves_of(log, number) for number, log in enumerate(latest_logs(optimizers))}

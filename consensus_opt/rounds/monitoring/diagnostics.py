@@ -40,7 +40,6 @@ class Diagnostics:
         gradients: Samples the gradients, which workers compare once their parameters differ.
         gradient_sketch: That of this step's gradients, until the state takes it for a header.
         risks: The reasons against streaming that this rank has found; its headers name the worst.
-        frozen: Sketches the frozen weights for the headers.
         are_averaged: Whether the last comparison found that the workers' gradients are the same;
             None before the first one.
         notes: What :meth:`note` has got for the next header: consequences and a checksum.
@@ -75,7 +74,6 @@ class Diagnostics:
         return 0 if now == self.watched else now
 
     def compare(self, rank: int, own: Header, headers: Mapping[int, Header]) -> None:
-        """Compare this rank's header with those of others, by rank."""
         peers = {
             m: other
             for m, other in headers.items()

@@ -24,17 +24,13 @@ class GradientSample:
     def __init__(self) -> None:
         self._copy: Callable[[], Tensor] | None = None
         self._checksum = 0
-        self._skips_next = False
-
-    def skip_next(self) -> None:
-        """Leave out the next sample, because its gradients may have been averaged on purpose."""
-        self._skips_next = True
+        self.skips_next = False  # the next gradients may have been averaged on purpose
 
     @torch.no_grad()
     def take(self, parameters: Iterable[Tensor]) -> None:
         """Start to copy values from gradients that are spread over the model."""
-        if self._skips_next:
-            self._skips_next = False
+        if self.skips_next:
+            self.skips_next = False
             return
         found = (p.grad for p in parameters)
         dense = [each for each in found if each is not None and each.layout == torch.strided]

@@ -12,14 +12,11 @@ class JobDescription(NamedTuple):
     """A job, as one of its processes sees it.
 
     Attributes:
-        method: The method with which it trains.
         backend: The name of the backend between the workers.
-        workers: The number of workers.
         ranks_per_node: The number of ranks in a worker that hold the same parameters.
         ranks_per_worker: The number of all ranks in a worker, over all of its shards.
         rank: The number of this process, counted worker by worker; None for stacked workers.
         is_rank_0: Whether this is the first rank of the first worker.
-        total_steps: The length of training, if it is known.
         own_ranks: The ranks of the job that make up this worker, if there are several.
     """
 

@@ -38,7 +38,6 @@ class Monitor:
 
     Attributes:
         log: Sums the records up, and prints the summary when the optimizer is freed or Python ends.
-        saves: Warns if the script saves a worker's own model.
         expected_steps: The length of training according to a scheduler; see ``expect_steps``.
         waited: Seconds that the current round has blocked in the foreground.
         reading: What the latest streamed round has measured.
@@ -98,7 +97,7 @@ class Monitor:
         self.saves.are_workers_equal = not context.has_rounds
         self.log.change_method(context.job, state.clock)
 
-    def _publish(self, record: RoundRecord, context: Context, x: Buckets) -> None:
+    def publish(self, record: RoundRecord, context: Context, x: Buckets) -> None:
         """Count a record of the parameters x, and pass it on as the log has completed it."""
         idle_seconds = context.timer.take_idle_seconds(x.device, record.wait_seconds)
         record = self.log.add(
@@ -134,10 +133,6 @@ class Monitor:
         flat = {name: in_memory_order(g, batch).reshape(*batch, -1) for name, g in dense.items()}
         context.diagnostics.gradient_sketch.add(flat, of_all=max(len(found), len(flat)))
 
-    def report_step(self, context: Context, state: State, record: RoundRecord) -> None:
-        """Record a step of identical workers."""
-        self._publish(record, context, context.participants(state.moved).x)
-
     def report(self, context: Context, state: State, flight: Flight) -> None:
         """Record the round that has led to ``state``."""
         limit = _limit(flight, state, state.steering.limited > self._limited)
@@ -154,7 +149,7 @@ class Monitor:
         self._first = record if repeats(context, state) else None
         if self._first is not None:
             return
-        self._publish(record, context, flight.write_back.parameters)
+        self.publish(record, context, flight.write_back.parameters)
         is_users_limit = context.method.auto is None and not _has_default_limit(context)
         if context.is_rank_0 and is_users_limit and state.steering.limited == _PATIENCE:
             context.diagnostics.warn_once("limited", _above_target(record))

@@ -38,7 +38,7 @@ class OwnSaves:
         """Hook a layer, which ``state_dict()`` reaches through any wrapper of the model."""
         if self._is_stopped or self._layer is not None or context.transport.size == 1:
             return
-        modules = (module for model in context.inventory.models[:1] for module in model.modules())
+        modules = (*model.modules() for model in context.inventory.models[:1])
         layers = [module for module in modules if list(module.parameters(recurse=False))]
         if layers and not isinstance(layers[-1], torch.jit.ScriptModule):  # which takes no hooks
             self._layer = layers[-1]
@@ -46,7 +46,6 @@ class OwnSaves:
             self._hooks.enter_context(register(WeakHook(self.note)))
 
     def note(self, *_: object) -> None:
-        """Remember a call of ``state_dict()``."""
         if not self.are_workers_equal:
             self._was_saved = True
             self._was_evaluated |= self._is_evaluating()

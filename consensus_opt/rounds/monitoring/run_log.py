@@ -133,16 +133,11 @@ class RunLog:
         dense_bytes: int = 0,
         is_resumed: bool = False,
     ) -> None:
-        """Print the start line, once.
+        """Print the start line once, after ``clock`` steps, with the ``advice`` appended.
 
-        Args:
-            job: The method and the ranks.
-            trainer: The name of the optimizer's class, or under a hook that of the DDP.
-            clock: The number of steps before this start.
-            advice: A sentence to append to the line.
-            dense_bytes: The size of this process's gradients, if all were dense. It is needed only
-                if the records have no ``ddp_step_bytes``.
-            is_resumed: Whether there were rounds before this start.
+        ``trainer`` names the optimizer's class, or under a hook that of the DDP. ``dense_bytes`` is
+        the size of this process's gradients, if all were dense; it is needed only if the records
+        have no ``ddp_step_bytes``. A job ``is_resumed`` if there were rounds before this start.
         """
         self._update_sizes(job, dense_bytes)
         if self._began:

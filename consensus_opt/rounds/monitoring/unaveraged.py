@@ -75,9 +75,7 @@ def check(context: Context, before: Named) -> Named:
 def _check_parameters(context: Context, names: Sequence[str]) -> None:
     """Find out why these parameters change; a load or a moving average is harmless."""
     parameters = context.inventory.untrained()
-    groups = (
-        group for each in instances(Optimizer) for group in vars(each).get("param_groups", ())
-    )
+    groups = (*vars(each).get("param_groups", ()) for each in instances(Optimizer))
     held = {id(p) for group in groups for p in group["params"]}
     if trained := [name for name in names if id(parameters[name]) in held]:
         raise RuntimeError(

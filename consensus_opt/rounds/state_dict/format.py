@@ -76,22 +76,17 @@ def to_dict(context: Context, state: State) -> Saved:
 
 def _progress(state: State, keys: Keys) -> Saved:
     peak = {_PEAK if state.has_averaged else _PEAK_AFTER_RESET: state.peak_lr}
-    values = (
-        zip(_STEERING, state.steering, strict=True) if state.steering != SteeringState() else ()
-    )
-    unmeasured = None, Link(), Descent()
-    steering = {key: _plain(value) for key, value in values if value not in unmeasured}
-    control = {**state.control, **steering}
+    control: Saved = dict(state.control)
+    if state.steering != SteeringState():
+        for key, value in zip(_STEERING, state.steering, strict=True):
+            if value not in (None, Link(), Descent()):  # those have not been measured
+                control[key] = json.dumps(value) if isinstance(value, tuple) else value
     return {
         "clock": state.clock,
         "period": list(state.period),
         "memory": control | (peak if state.has_averaged or state.peak_lr else {}),
         "moved": keys.save_positions(state.moved),
     }
-
-
-def _plain(value: Any) -> Any:
-    return json.dumps(value) if isinstance(value, tuple) else value
 
 
 def _steering(saved: Saved) -> SteeringState:

@@ -32,7 +32,6 @@ class Keys:
         return frozenset(map(self._position, keys))
 
     def save(self, values: Values) -> dict[str, Any]:
-        """Return values by the keys of their parameters."""
         return {self._key(i, p): values[id(p)] for i, p in self._held.items() if id(p) in values}
 
     def _key(self, position: int, parameter: Tensor) -> str:
