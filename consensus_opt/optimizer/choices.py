@@ -7,6 +7,7 @@ lose accuracy.
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from typing import Any
 from weakref import proxy
 
 import torch
@@ -17,10 +18,10 @@ from consensus_opt.gradient_sync.identical import average_differing
 from consensus_opt.methods import Method, recipes
 from consensus_opt.optimizer.change import MethodChanges
 from consensus_opt.optimizer.side_by_side import Member
+from consensus_opt.optimizer.views import Workers
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring.risks import WORDING, Risk, ends
-lazy from consensus_opt.optimizer.consensus_optimizer import ConsensusOptimizer
 
 
 class Choices:
@@ -37,9 +38,9 @@ class Choices:
     tuner: Tuner | None = None
     _member: Member | None = None
 
-    def __init__(self, optimizer: ConsensusOptimizer, changes: MethodChanges) -> None:
-        self._optimizer: ConsensusOptimizer = proxy(optimizer)
-        self._workers = optimizer.workers
+    def __init__(self, optimizer: Any, workers: Workers, changes: MethodChanges) -> None:
+        self._optimizer = proxy(optimizer)
+        self._workers = workers
         self._changes = changes
 
     def restart(self) -> None:

@@ -10,8 +10,8 @@ from consensus_opt.advice import UNDER_PREFIX
 from consensus_opt.backends.detect import find_transport, timeout_of_job
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.gradient_sync.routes import find_route
+from consensus_opt.optimizer.views import Workers
 from consensus_opt.transports.transport import Transport
-lazy from consensus_opt.optimizer.consensus_optimizer import ConsensusOptimizer
 
 _ROUNDS_OF: Any = WeakIdKeyDictionary()
 """For each inner optimizer, "script" or "prefix" if its latest method lets the workers differ."""
@@ -32,10 +32,10 @@ class Connection:
     timeout: float | None = None
     replica_size: ReplicaSize = None
 
-    def __init__(self, optimizer: ConsensusOptimizer, is_scripts_own: bool) -> None:
+    def __init__(self, optimizer: Any, workers: Workers, is_scripts_own: bool) -> None:
         self._optimizer = ref(optimizer)
-        self._inner: Any = optimizer.inner  # under DeepSpeed it is no Optimizer
-        self._workers = optimizer.workers
+        self._inner = optimizer.inner
+        self._workers = workers
         self._is_scripts_own = is_scripts_own
 
     def open(

@@ -194,9 +194,9 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         # Only a copy has no engine, and that is no member of an elastic job.
         keeper = keeper_for(inventory, method, Rounds if engine is None else find_rounds)
         vars(self).update(workers=Workers(keeper), mean_model=MeanModel(optimizer, keeper))
-        self._connection = Connection(self, self._is_scripts_own)
+        self._connection = Connection(self, self.workers, self._is_scripts_own)
         self._changes = MethodChanges(self, self._connection)
-        self._choices = Choices(self, self._changes)
+        self._choices = Choices(self, self.workers, self._changes)
         self._overwritten = Overwritten()
 
     @property

@@ -21,7 +21,6 @@ from weakref import WeakSet
 import torch
 
 from consensus_opt.transports.tensors import is_capturing
-lazy from consensus_opt.rounds.link_timer import TimedRound
 
 _EXPOSED_LAPS, _OTHER_LAPS = 3, 5
 """Medians of so many laps ignore a compilation or an evaluation."""
@@ -232,7 +231,7 @@ class StepTimer:
         of_workers: The ``busy`` seconds of each worker, from the last headers.
         computation: Takes hidden waits out of the steps, if a budget depends on them.
         is_exposure_due: Whether that needs the coming step to be exposed.
-        latest_round: The times of its messages, until the next header takes them.
+        latest_round: Its ``TimedRound``, until the next header takes those times.
     """
 
     def __init__(self) -> None:
@@ -240,7 +239,7 @@ class StepTimer:
         self.of_workers: dict[int, float] = {}
         self.computation: Computation | None = None
         self.is_exposure_due = False
-        self.latest_round: TimedRound | None = None
+        self.latest_round: Any = None
         self._stopwatch = Stopwatch(is_of_job=False)
         self._seconds = 0.0
         self._busy = 0.0

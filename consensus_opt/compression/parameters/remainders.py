@@ -70,8 +70,8 @@ def _encode(values: Tensor, near: Tensor, is_same_base: bool, is_coarse: bool) -
     codes = multiples.bitwise_and_(2**bits - 1).to(torch.uint8)
     if bits == 4:
         codes = codes[:, ::2] | codes[:, 1::2] << 4
-    header = bytes([bits, is_same_base]) + steps.view(torch.uint8).numpy().tobytes()
-    return header + codes.numpy().tobytes()
+    header = bytes([bits, is_same_base])
+    return b"".join([header, steps.view(torch.uint8).numpy().tobytes(), codes.numpy().tobytes()])
 
 
 def mean(messages: Sequence[bytes], base: Sequence[Tensor]) -> list[Tensor]:
