@@ -60,7 +60,7 @@ def between_workers(
     Returns:
         The transport between workers of ``size`` ranks; None where each rank is one.
     """
-    found = {} if model is None else find(model)
+    found = find(model)
     workers = None
     if size == "node":
         by_node = divide(TorchTransport(None, timeout), size, local_rank())
@@ -92,8 +92,7 @@ def is_routed(ddp: DDP) -> bool:
 
 def job_timeout(model: nn.Module | None) -> float:
     """Return the longest timeout of the default process group and of the model's DDP groups."""
-    found = {} if model is None else find(model)
-    return process_groups.job_timeout(*(ddp.process_group for ddp in found))
+    return process_groups.job_timeout(*(ddp.process_group for ddp in find(model)))
 
 
 def averages_over_all(model: nn.Module) -> bool:
@@ -102,11 +101,11 @@ def averages_over_all(model: nn.Module) -> bool:
     return bool(sizes) and dist.get_world_size() in sizes
 
 
-def find(model: nn.Module) -> dict[DDP, Any]:
+def find(model: nn.Module | None) -> dict[DDP, Any]:
     """Return each DDP in a model, with the module that ``replicate()`` made it for, or None."""
     composable = sys.modules.get("torch.distributed._composable.replicate")
     found: dict[DDP, Any] = {}
-    for module in model.modules():
+    for module in () if model is None else model.modules():
         if isinstance(module, DDP):
             found[module] = None
         elif composable is not None and isinstance(module, composable.DDP):

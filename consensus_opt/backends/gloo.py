@@ -48,8 +48,8 @@ class GlooTransport(TorchTransport):
         rank: int,
         job_ranks: list[int],
         timeout: float,
-        host: str | None,
         bucket_bytes: int,
+        host: str | None = None,
     ) -> None:
         BackendTransport.__init__(self, timeout, bucket_bytes)
         self.rank = rank
@@ -65,7 +65,7 @@ class GlooTransport(TorchTransport):
 
     def duplicate(self) -> GlooTransport:
         store = distributed_c10d.PrefixStore(f"duplicate {next(self._duplicates)}", self._place[0])
-        settings = self.rank, self.job_ranks, self.timeout, self._host, self.bucket_bytes
+        settings = self.rank, self.job_ranks, self.timeout, self.bucket_bytes, self._host
         twin = connect_beside([self], partial(GlooTransport, store, *settings))
         twin.peer_error = self.peer_error
         return twin

@@ -306,8 +306,7 @@ def allgather_values(value: Any, name: str) -> list[Any]:
 
 def initialization() -> object:
     """Return an object that every call of ``hvd.init()`` replaces."""
-    handles: object = mpi_ops._handle_map
-    return handles
+    return mpi_ops._handle_map
 
 
 def _hold_tensors(handle: int, name: str) -> None:

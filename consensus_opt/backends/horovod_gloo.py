@@ -103,7 +103,7 @@ class BesideHorovod(GlooTransport):
     calls_peers = True
 
     def __init__(self, meeting: Meeting, rank: int, job_ranks: list[int], timeout: float) -> None:
-        super().__init__(meeting.store, rank, job_ranks, timeout, meeting.host, 8 << 20)
+        super().__init__(meeting.store, rank, job_ranks, timeout, 8 << 20, meeting.host)
         self.port = meeting.port
         self.initialization = initialization()
 

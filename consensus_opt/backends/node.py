@@ -27,10 +27,6 @@ _DIST: Any = dist
 _BUCKET_BYTES = 25 << 20
 """As in DistributedDataParallel."""
 _TRIAL_SECONDS = 60.0
-LOOPBACK_ADVICE = (
-    "The ranks of a node meet on arbitrary TCP ports of 127.0.0.1: look at 'ip address show lo', "
-    "at the firewall, and at 'ulimit -n'"
-)
 
 
 def inside_workers(
@@ -53,10 +49,14 @@ def inside_workers(
     meeting = share_store(world, ranks, LOOPBACK, seconds)
     store = meeting.store
     if problem := meeting.problem or try_gloo(world, ranks, store, None, seconds):
-        raise RuntimeError(f"the ranks of a node cannot connect: {problem}. {LOOPBACK_ADVICE}")
+        raise RuntimeError(
+            f"the ranks of a node cannot connect: {problem}. The ranks of a node meet on arbitrary "
+            "TCP ports of 127.0.0.1: look at 'ip address show lo', at the firewall, and at "
+            "'ulimit -n'"
+        )
     store.set_timeout(timedelta(seconds=world.timeout))
     stores = (_DIST.PrefixStore(str(number), store) for number in range(count))
-    return [NodeTransport(each, rank, job_ranks, world.timeout) for each in stores]
+    return [NodeTransport(each, rank, job_ranks, world.timeout, _BUCKET_BYTES) for each in stores]
 
 
 class NodeTransport(GlooTransport):
@@ -66,9 +66,7 @@ class NodeTransport(GlooTransport):
     instead: NCCL deadlocks if two threads call it in an order that differs between ranks.
     """
 
-    def __init__(self, store: Any, rank: int, job_ranks: list[int], timeout: float) -> None:
-        super().__init__(store, rank, job_ranks, timeout, None, _BUCKET_BYTES)
-        self._gpu: torch.device | None = None
+    _gpu: torch.device | None = None
 
     def _needs_host(self, tensor: Tensor) -> bool:
         if not tensor.is_cuda or is_in_background() or not dist.is_nccl_available():

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 
 from consensus_opt.backends.gradients.autograd import after_backward, is_in_backward
+from consensus_opt.backends.gradients.averager import Reduction
 from consensus_opt.backends.gradients.buckets import Bucket, fill
-from consensus_opt.backends.gradients.settings import Reduction
 from consensus_opt.gradient_sync.comparison import Comparison
 from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.layout import BUCKET_VALUES, Gradient, bucket_values

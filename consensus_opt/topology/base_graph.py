@@ -52,11 +52,11 @@ def _simple_base_graph(ranks: Sequence[int], k: int) -> tuple[Phase, ...]:
     if _fewest_factors(len(ranks), k + 1) is not None:
         return _hyper_hypercube(ranks, k)
     digits = _split_by_digits(ranks, k)
-    sets = [[rank for part in parts for rank in part] for parts in digits]
+    sets = [[*part for part in parts] for parts in digits]
     opening = _in_parallel([_hyper_hypercube(members, k) for members in sets])
     schedule: list[list[Link]] = [[] for _ in range(1 + len(_hyper_hypercube(digits[0][0], k)))]
     for turn, parts in enumerate(digits[:-1]):
-        later = [rank for members in sets[turn + 1 :] for rank in members]
+        later = [*members for members in sets[turn + 1 :]]
         schedule[turn] += _share(parts, later)
         for part in parts:
             for delay, phase in enumerate(_hyper_hypercube(part, k), start=1):

@@ -10,14 +10,12 @@ package has what does not depend on a backend:
 """
 
 from consensus_opt.transports.hierarchical import HierarchicalTransport
-from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.stacked import StackedTransport
 from consensus_opt.transports.transport import Pending, SoloTransport, Transport, all_reduce_bytes
 
 __all__ = [
     "HierarchicalTransport",
     "Pending",
-    "PointToPoint",
     "SoloTransport",
     "StackedTransport",
     "Transport",

@@ -5,7 +5,7 @@ a batch of one: its flat tensors have shape ``(P,)``. ``StackedTransport`` holds
 the rows of ``(n, P)`` tensors, and runs the very code that runs on a cluster.
 
 A backend implements four operations: mean, exchange, broadcast, gather. Backends with
-point-to-point messages inherit the exchange from :class:`~consensus_opt.transports.PointToPoint`.
+point-to-point messages inherit the exchange from ``point_to_point.PointToPoint``.
 """
 
 import time

@@ -7,7 +7,7 @@ prediction from earlier passes, and what that has missed is averaged when the pa
 
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from itertools import compress
@@ -23,7 +23,6 @@ from consensus_opt.backends.gradients.buckets import PredictedBucket, fill
 from consensus_opt.backends.gradients.coordinator import Call, Coordinator, Status, end_passes
 from consensus_opt.backends.gradients.edits import Averaged, Edit, needs_average
 from consensus_opt.backends.gradients.hooks import add_hook, can_train
-from consensus_opt.backends.gradients.settings import Connection, Reduction
 from consensus_opt.compression.checksums import checksum
 from consensus_opt.patching import patched
 from consensus_opt.transports import Pending, Transport
@@ -32,6 +31,33 @@ from consensus_opt.transports.transport import Done
 
 _IN_HOOK = Lock()
 """Autograd runs the hooks of each device in a thread of its own."""
+
+
+class Connection(NamedTuple):
+    """The transport of the gradients, their coordinator, and its keys for new averagers."""
+
+    transport: Transport
+    coordinator: Coordinator
+    keys: Iterator[str]
+
+
+class Reduction(NamedTuple):
+    """Replaces the all-reduce of buckets if the gradients are also averaged between workers.
+
+    Attributes:
+        start: Starts a bucket. It gets the names of the gradients, and the arguments of ``Reduce``.
+        bucket_values: Returns the maximum size of an overlapped bucket, given the size of the
+            model. Both are numbers of values.
+        compare: Starts to check that the workers are identical. It gets the parameters by name,
+            and whether this rank still has data.
+        waiting: Times a wait of this device for the other ranks. Their messages queue on the link
+            behind the buckets, so such a wait is no part of the computation.
+    """
+
+    start: Callable[[Sequence[str], Tensor, Sequence[Tensor]], list[Pending]]
+    bucket_values: Callable[[int], int]
+    compare: Callable[[dict[str, Tensor], bool], Pending]
+    waiting: Callable[[torch.device], AbstractContextManager[Any]]
 
 
 class Change(NamedTuple):

@@ -22,6 +22,7 @@ from threading import Event, Lock, Thread, current_thread, main_thread
 from typing import Any
 
 import numpy as np
+lazy from mpi4py import MPI  # this starts MPI, which is for runtime.py to do
 
 from consensus_opt.errors import TIMEOUT, PeerError
 from consensus_opt.log import write
@@ -37,15 +38,11 @@ class Exits:
     Two ranks start equally many operations with each other. One that exits sends its count, which
     tells the other whether its own operations can still complete.
 
-    Args:
-        mpi: The module ``mpi4py.MPI``.
-
     Attributes:
         timeout: The longest of all transports, in seconds.
     """
 
-    def __init__(self, mpi: Any) -> None:
-        self._mpi = mpi
+    def __init__(self) -> None:
         self._pid = os.getpid()
         self._lock = Lock()
         self._started: Counter[int] = Counter()
@@ -61,18 +58,17 @@ class Exits:
         """Post a receive for each rank's notice, so that the user's wildcards never match it."""
         if self._receives or not self._has_peers():
             return
-        mpi = self._mpi
-        world = self._mpi.COMM_WORLD
+        world = MPI.COMM_WORLD
         # Never freed: MPI_Finalize may use these buffers after the interpreter has shut down.
-        counts = np.frombuffer(mpi.Alloc_mem(2 * world.size * 8), np.int64)
+        counts = np.frombuffer(MPI.Alloc_mem(2 * world.size * 8), np.int64)
         self._theirs, self._ours = counts.reshape(2, world.size, 1)
         for peer in set(range(world.size)) - {world.rank}:
             self._receives[peer] = world.Irecv(self._theirs[peer], peer, _EXITED)
         # MPI_Finalize begins by deleting the attributes of this communicator.
-        mpi.COMM_SELF.Set_attr(mpi.Comm.Create_keyval(delete_fn=self._announce), None)
+        MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=self._announce), None)
         can_ping = signal.getsignal(signal.SIGURG) == signal.SIG_DFL
         is_main = current_thread() is main_thread()
-        if can_ping and is_main and mpi.Query_thread() == mpi.THREAD_MULTIPLE:
+        if can_ping and is_main and MPI.Query_thread() == MPI.THREAD_MULTIPLE:
             signal.signal(signal.SIGURG, self._note_alive)
             self._watchdog.start()
 
@@ -88,15 +84,14 @@ class Exits:
             self._unanswered += 1
             signal.pthread_kill(main_thread().ident or 0, signal.SIGURG)
             if self._unanswered > (limit := (self.timeout or TIMEOUT) + 2):
-                rank = self._mpi.COMM_WORLD.rank
-                text = (
-                    f"rank {exited[0]} has exited, and rank {rank} has been blocked for {limit:g} s"
+                write(
+                    f"consensus_opt: rank {exited[0]} has exited, and rank {MPI.COMM_WORLD.rank} "
+                    f"has been blocked for {limit:g} s, as in an MPI call"
                 )
-                write(f"consensus_opt: {text}, as in an MPI call")
-                self._mpi.COMM_WORLD.Abort(1)
+                MPI.COMM_WORLD.Abort(1)
 
     def _exited(self) -> list[int]:
-        self._mpi.Request.Testsome(list(self._receives.values()))
+        MPI.Request.Testsome(list(self._receives.values()))
         return [peer for peer, request in self._receives.items() if not request]
 
     def count(self, peers: Collection[int]) -> None:
@@ -125,14 +120,13 @@ class Exits:
                 if misses_peer:
                     self._exit_after_peer()
                 else:
-                    self._mpi.COMM_WORLD.Abort(1)
+                    MPI.COMM_WORLD.Abort(1)
 
         sys.excepthook = end_job
 
     def _has_peers(self) -> bool:
-        mpi = self._mpi
-        runs = os.getpid() == self._pid and mpi.Is_initialized() and not mpi.Is_finalized()
-        return bool(runs and mpi.COMM_WORLD.size > 1)
+        runs = os.getpid() == self._pid and MPI.Is_initialized() and not MPI.Is_finalized()
+        return runs and MPI.COMM_WORLD.size > 1
 
     def _announce(self, *_: object) -> None:
         if self._has_announced.is_set() or not self._has_peers():
@@ -144,13 +138,13 @@ class Exits:
             self._watchdog.join()
         deadline = time.monotonic() + _SEND_SECONDS
         self._ours[:, 0] = [self._started[peer] for peer in range(len(self._ours))]
-        sends = [self._mpi.COMM_WORLD.Isend(self._ours[p], p, _EXITED) for p in self._receives]
-        while not self._mpi.Request.Testall(sends) and time.monotonic() < deadline:
+        sends = [MPI.COMM_WORLD.Isend(self._ours[p], p, _EXITED) for p in self._receives]
+        while not MPI.Request.Testall(sends) and time.monotonic() < deadline:
             time.sleep(0.01)
 
     def _exit_after_peer(self) -> None:
         """Let the rank that exited end first: the launcher reports the first status that fails."""
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.alarm(_FINALIZE_SECONDS)  # other ranks may be blocked in the user's MPI calls
-        self._mpi.Finalize()
+        MPI.Finalize()
         time.sleep(1)

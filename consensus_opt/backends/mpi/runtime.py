@@ -44,7 +44,7 @@ def is_gpu_aware() -> bool:
     return reported or os.environ.get("MPICH_GPU_SUPPORT_ENABLED") == "1"
 
 
-EXITS = Exits(MPI)
+EXITS = Exits()
 if place() is not None:
     EXITS.install()
 

@@ -10,6 +10,7 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from functools import reduce
 from typing import Any, NoReturn
 
@@ -137,7 +138,7 @@ class MPITransport(BackendTransport):
         source = stack.enter_context(self.scratch(values)).copy_(values)
         self._count(all_reduce_bytes(values, self.size))
         request = self._comm.Iallreduce(source.numpy(), values.numpy())
-        messages = _Messages(self, [request], peers=[None], buffers=[source, values])
+        messages = _Messages(self, [request], buffers=[source, values])
         return Then(messages, stack.close)
 
     def _post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
@@ -161,14 +162,14 @@ class MPITransport(BackendTransport):
     def _start_broadcast(self, data: Tensor, source: int) -> Pending:
         check_thread()
         EXITS.count(self.job_ranks)
-        return _Messages(self, [self._comm.Ibcast(_buffer(data), source)], [None])
+        return _Messages(self, [self._comm.Ibcast(_buffer(data), source)])
 
     def start_gather(self, values: Tensor, out: Tensor) -> Pending:
         check_thread()
         send, receive = ([t.view(torch.uint8).numpy(), MPI.BYTE] for t in (values, out))
         EXITS.count(self.job_ranks)
         self._count((self.size - 1) * values.nbytes)
-        return _Messages(self, [self._comm.Iallgather(send, receive)], [None])
+        return _Messages(self, [self._comm.Iallgather(send, receive)])
 
     def complete(self, requests: list[MPI.Request], peers: Sequence[int | None] = (None,)) -> None:
         """Wait for requests, or raise a ``PeerError`` that names the unresponsive ranks."""
@@ -218,31 +219,25 @@ class MPITransport(BackendTransport):
                 self._comm.Free()
 
 
+@dataclass(eq=False)
 class _Messages:
-    """Started operations, each with the peer that it waits for.
+    """Started operations, each with the peer that it waits for; a collective has None.
 
     mpi4py keeps the buffers of a request alive, except for a reduction. ``buffers`` holds those.
     """
 
-    def __init__(
-        self,
-        transport: MPITransport,
-        requests: list[MPI.Request],
-        peers: Sequence[int | None],
-        buffers: object = None,
-    ) -> None:
-        self._transport = transport
-        self._requests = requests
-        self._peers = peers
-        self._buffers = buffers
+    transport: MPITransport
+    requests: list[MPI.Request]
+    peers: Sequence[int | None] = (None,)
+    buffers: object = None
 
     def wait(self) -> None:
-        self._transport.complete(self._requests, self._peers)
+        self.transport.complete(self.requests, self.peers)
 
     def __del__(self) -> None:
-        if any(self._requests):  # they have failed, or their optimizer was deleted
-            _ABANDONED.extend(self._requests)
-            _ABANDONED.append(self._buffers)
+        if any(self.requests):  # they have failed, or their optimizer was deleted
+            _ABANDONED.extend(self.requests)
+            _ABANDONED.append(self.buffers)
 
 
 class _LivenessCheck(LivenessCheck):

@@ -9,10 +9,9 @@ from typing import Any, cast
 from weakref import WeakKeyDictionary, ref
 
 from consensus_opt.backends.base import BackendTransport
-from consensus_opt.backends.gradients.averager import GradientAverager, averager_of
+from consensus_opt.backends.gradients.averager import Connection, GradientAverager, averager_of
 from consensus_opt.backends.gradients.coordinator import Coordinator
 from consensus_opt.backends.gradients.hooks import remove_hooks_across_workers
-from consensus_opt.backends.gradients.settings import Connection
 from consensus_opt.backends.replicas import ReplicaTransport
 from consensus_opt.backends.route import Route
 from consensus_opt.gradient_sync.buckets import reduction_of

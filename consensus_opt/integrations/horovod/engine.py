@@ -29,11 +29,7 @@ class HorovodEngine(Engine):
         return super().names() | {id(parameter): name for name, parameter in self._named}
 
     def first_transport(
-        self,
-        process_set: Any,
-        timeout: float | None,
-        replica_size: ReplicaSize = None,
-        name: str | None = None,
+        self, process_set: Any, timeout: float | None, replica_size: ReplicaSize, name: str | None
     ) -> Transport:
         """Return the initial transport; ``name`` is what the script has passed as ``transport``."""
         if name not in TRANSPORTS:

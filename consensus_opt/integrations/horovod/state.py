@@ -42,10 +42,9 @@ def broadcast_parameters(params: Any, root_rank: int) -> None:
     """Horovod's function; resets the method's state if the root has loaded only weights."""
     own = [each for each in OPTIMIZERS if each.mean_model.in_place is None]
     written = _addresses(p for each in own for p in each.workers.engine.written())
-    if isinstance(params, list):  # unnamed calls would not match: see horovod_guards.py
-        params = [p if isinstance(p, tuple) else (f"unnamed {i}", p) for i, p in enumerate(params)]
     hvd.broadcast_parameters(without_equal(params), root_rank)
-    tensors = [p for _, p in (sorted(params.items()) if isinstance(params, dict) else params)]
+    entries = sorted(params.items()) if isinstance(params, dict) else params
+    tensors = [each[1] if isinstance(each, tuple) else each for each in entries]
     loaded = [i for i, tensor in enumerate(tensors) if tensor.data_ptr() in written]
     loaded = allgather_values(loaded, "loaded")[root_rank]
     addresses = _addresses(tensors[i] for i in loaded)
