@@ -133,4 +133,5 @@ def _has_dense(parameter: Tensor) -> bool:
 
 def _copy(pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
     if pairs:
-        torch._foreach_copy_(*zip(*pairs, strict=True))
+        targets, sources = zip(*pairs, strict=True)
+        torch._foreach_copy_(list(targets), list(sources))
