@@ -59,13 +59,7 @@ def _address(tensor: Tensor) -> tuple[int, int]:
 
 
 class BackendTransport(PointToPoint):
-    """A transport whose backend has an all-reduce.
-
-    Args:
-        timeout: Seconds to wait for a peer before ``PeerError`` is raised. By default 600, or
-            the timeout of torch's default process group if that is longer.
-        bucket_bytes: Size of a message.
-    """
+    """A transport whose backend has an all-reduce."""
 
     starts_in_thread = True
     peer_error = PeerError

@@ -32,13 +32,8 @@ def connect_beside[Result](
 ) -> Result:
     """Call ``connect`` in another thread, while the ranks keep in touch; collective.
 
-    Args:
-        transports: The levels of an open transport, which together reach the ranks that connect.
-            ``connect`` must not use them.
-        connect: Opens the new connections.
-
-    Raises:
-        PeerError: As in any other call of these transports.
+    ``transports`` are the levels of an open transport, which together reach the ranks that connect.
+    ``connect`` must not use them. A ``PeerError`` is raised as in any other call of theirs.
     """
     state = _lowest(transports, _State.CONNECTING)  # no thread begins to wait for a dead rank
     outcome = threads.start(connect, "consensus-opt connect")

@@ -180,7 +180,6 @@ class DDPHook:
     # ------------------------------------------------------------------ a bucket
 
     def average(self, bucket: Any) -> Any:
-        """Start to average a bucket as the setting says, and return its future."""
         self._has_run = True
         if self._across is not None:
             return self._across[0](bucket)

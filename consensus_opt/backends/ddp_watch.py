@@ -51,10 +51,6 @@ def _report(module: nn.Module, name: str, child: nn.Module | None) -> None:
 class DDPWatch:
     """Reports each DDP around an optimizer's parameters, once :meth:`search` has begun.
 
-    Args:
-        parameters: Returns the optimizer's parameters.
-        models: The optimizer's models.
-
     Attributes:
         found: The DDPs so far, each with a weak reference to the module that ``replicate()`` made
             it for, or None.
@@ -210,6 +206,5 @@ def _is_usable(each: DDP) -> bool:
 
 
 def _replicated() -> list[nn.Module]:
-    """Return the modules to which ``replicate()`` has been applied."""
     composable = sys.modules.get("torch.distributed._composable.replicate")
     return instances(composable.DDP) if composable and composable.DDP.__subclasses__() else []

@@ -36,8 +36,6 @@ def find_transport(
 ) -> Transport:
     """Return a transport over the backend that runs in this process.
 
-    It prefers torch.distributed to Horovod, and Horovod to MPI.
-
     Args:
         timeout: Seconds to wait for a peer; the job's own timeout if None.
         model: The module; any DistributedDataParallel in it then averages gradients only

@@ -42,8 +42,6 @@ class LivenessCheck:
 
     Args:
         store: A store of torch that all ranks reach; others may use the keys that are no numbers.
-        rank: This rank.
-        size: Number of ranks.
         timeout: Seconds to wait for the other ranks' reports; at most 30 are used.
         keeper: The rank whose process hosts the store, if any does.
 

@@ -30,10 +30,7 @@ class GlooTransport(TorchTransport):
     Args:
         store: Hosted by the first rank, and used for nothing else.
         rank: This rank's place in ``job_ranks``.
-        job_ranks: The ranks in the whole job.
-        timeout: Seconds to wait for a peer.
         host: The address on which this rank listens; None if all ranks are on this node.
-        bucket_bytes: Size of a message.
     """
 
     backend = "gloo"

@@ -69,7 +69,6 @@ class Handles:
         self._next_answer = 0.0
 
     def start(self, collective: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call an asynchronous collective, and remember its handle."""
         arguments = signature(collective).bind(*args, **kwargs).arguments
         handle = collective(*args, **kwargs)
         if _is_global(arguments) and isinstance(handle, int):  # a sparse one is made of two others
@@ -93,7 +92,6 @@ class Handles:
             self._next_answer = time.monotonic() + _PATIENCE
 
     def forget(self, handle: int) -> None:
-        """Drop a handle that the script synchronizes."""
         self._tickets.pop(handle, None)
 
 

@@ -20,17 +20,11 @@ from consensus_opt.log import warn
 
 @dataclass(frozen=True)
 class LaunchInfo:
-    """The rank of this process and the world size, according to a launcher.
-
-    Attributes:
-        launcher: The launcher's name, for messages.
-        variable: The environment variable that gave the size.
-        mpi: Whether the launcher starts MPI programs.
-    """
+    """The rank of this process and the world size, according to a launcher."""
 
     launcher: str
-    variable: str
-    mpi: bool
+    variable: str  # the environment variable that gave the size
+    mpi: bool  # whether the launcher starts MPI programs
     rank: int
     size: int
 
@@ -240,7 +234,6 @@ def _local_size(asked: tuple[Launcher, ...]) -> int | None:
 
 
 def _first(*names: str) -> str:
-    """Return the value of the first of these variables that has one."""
     return next(filter(None, map(os.environ.get, names)), "")
 
 

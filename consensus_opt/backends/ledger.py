@@ -12,7 +12,6 @@ class Operation(NamedTuple):
     """An operation, which all its ranks know by the same group, kind and number.
 
     Attributes:
-        group: The group of ranks.
         kind: Operations of one kind are matched in their order.
         number: Its place in that order, from 1.
         ranks: The ranks of the job that take part.

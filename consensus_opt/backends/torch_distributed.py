@@ -123,10 +123,9 @@ class TorchTransport(BackendTransport):
         return super().start_exchange(flat, mixing, out)
 
     def _post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
-        """Start to send and receive point-to-point messages.
+        """Use the methods of the group for messages in host memory.
 
-        Messages in host memory use the methods of the group, because torch's functions need a
-        default process group, which jobs under Horovod and MPI lack.
+        torch's functions need a default process group, which jobs under Horovod and MPI lack.
         """
         if any(not data.is_cpu for _, data in (*sends, *receives)):
             return self._post_on_device(sends, receives)

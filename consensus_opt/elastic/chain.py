@@ -21,9 +21,7 @@ _PAUSE = 0.5
 class Chain:
     """This rank and its counterparts on all nodes; each calls one of the three methods.
 
-    Args:
-        transport: Of the members.
-        newcomers: How many of them need the bytes; they have the highest ranks.
+    The ``newcomers`` need the bytes, and have the highest ranks in ``transport``.
     """
 
     def __init__(self, transport: Transport, newcomers: int) -> None:

@@ -44,7 +44,6 @@ class Membership:
 
     Args:
         name: Of this node; None on its other ranks, which send no heartbeats.
-        description: What all members must have in common.
         timeout: Seconds for which a rendezvous waits for a member that is alive.
 
     Attributes:

@@ -68,7 +68,6 @@ class Record(NamedTuple):
         wish: That of its last request.
         key: Of the last roster that it was in.
         backup: The last roster that it saw, while the store has none.
-        progress: How far it is.
         position: The step of its loop, and the last call that it has entered: twice the
             earlier commits, plus 1 to launch a background round, or plus 2 to wait for a result.
         has_stopped: Whether the script has left the loop early, at that position.

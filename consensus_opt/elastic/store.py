@@ -119,7 +119,6 @@ class Client:
         self._store.compare_set(key, self._values.get(key, b""), json.dumps(new))
 
     def read_description(self, fingerprint: int) -> dict[str, str]:
-        """Return the description of a job."""
         self._values |= self._store.read([key := f"description/{fingerprint}"])
         description: dict[str, str] = self._parse(key, dict[str, str])
         return description

@@ -160,12 +160,7 @@ def _own_part(data: Tensor, entry: Entry, local: Transport) -> Tensor:
 
 
 class Receiver:
-    """One rank of a newcomer, during one handover.
-
-    Args:
-        local: Reaches the ranks of this node, whatever happens to other nodes.
-        limit: What :func:`most_bytes` has returned.
-    """
+    """One rank of a newcomer, during one handover; its ``limit`` is from :func:`most_bytes`."""
 
     def __init__(self, local: Transport, limit: int) -> None:
         self._local, self._limit = local, limit

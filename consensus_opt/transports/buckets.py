@@ -74,7 +74,6 @@ class Buckets:
             torch._foreach_copy_(self.rows, other.rows)
 
     def is_current(self, tensors: Sequence[Tensor]) -> bool:
-        """Tell whether these are the same tensors, at the same addresses."""
         are_same = len(tensors) == len(self.tensors) and all(
             map(is_, tensors, self.tensors, strict=True)
         )

@@ -49,7 +49,6 @@ class Pipeline:
     Args:
         transfers: For each bucket a generator. It starts an operation, yields it, and resumes when
             the operation is complete.
-        window: Number of buckets in flight at the same time.
         on_complete: Called once, after the last bucket.
 
     Attributes:

@@ -222,7 +222,6 @@ class Transport(ABC):
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """Count the time spent inside as waiting."""
         start = time.perf_counter()
         try:
             yield

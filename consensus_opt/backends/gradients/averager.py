@@ -88,7 +88,6 @@ class GradientAverager:
 
     Attributes:
         key: Identifies the optimizer on all ranks of the worker.
-        transport: Carries the gradients.
     """
 
     key = ""
@@ -122,14 +121,12 @@ class GradientAverager:
             self._wait(Call.STEP)
 
     def connect(self) -> None:
-        """Join the negotiation of the ranks, unless that has been done."""
         if not self.key:
             self.transport, self._coordinator, keys = self._connect()
             self.key = next(keys)
             self._coordinator.averagers[self.key] = self
 
     def remove(self) -> None:
-        """Remove all hooks, and leave the negotiation."""
         self._hooks.close()
         del self._optimizer._gradient_averager
         if self.key:
@@ -240,7 +237,6 @@ class GradientAverager:
 
     @property
     def has_started(self) -> bool:
-        """Whether buckets are in flight."""
         return self._started > 0
 
     @property

@@ -29,7 +29,6 @@ class Averaged:
     """A gradient as its all-reduce has left it; ``zero_grad()`` can still free it.
 
     Args:
-        gradient: The mean.
         is_final: False if no backward pass has reached the parameter, so that the script may be
             about to fill the gradient itself.
         had_own: Whether this rank had its gradient before the all-reduce, and not just the zeros

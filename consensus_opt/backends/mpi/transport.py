@@ -101,10 +101,9 @@ class MPITransport(BackendTransport):
         check_thread(needs_another=on_gpus and torch.autograd.is_multithreading_enabled())
 
     def start_sum(self, flat: Tensor) -> Pending:
-        """Start to sum a tensor over all ranks, in place.
+        """Avoid the binomial tree of Open MPI's sums in place, or among fewer than four ranks.
 
-        Open MPI uses a binomial tree for fewer than four ranks, and for any sum in place. The tree
-        sends up and then down, which takes at least twice as long on a slow link, so it is avoided.
+        The tree sends up and then down, which takes at least twice as long on a slow link.
         """
         check_thread()
         host = HostStaging([flat], [flat], self._needs_host)
@@ -133,7 +132,6 @@ class MPITransport(BackendTransport):
         return Then(messages, add)
 
     def _start_all_reduce(self, values: Tensor) -> Pending:
-        """Start MPI's all-reduce from a copy of the values."""
         stack = ExitStack()
         source = stack.enter_context(self.scratch(values)).copy_(values)
         self._count(all_reduce_bytes(values, self.size))
@@ -249,7 +247,6 @@ class _LivenessCheck(LivenessCheck):
         self._texts: dict[int, bytes] = {}
 
     def has_report(self) -> bool:
-        """Tell whether a rank has reported a failure."""
         return bool(self._texts) or self._comm.Iprobe(MPI.ANY_SOURCE, _FAILED)
 
     def _run(self, call: Callable[[], None], seconds: float) -> bool:

@@ -155,7 +155,6 @@ class DistributedOptimizer(ConsensusOptimizer):
         self._changes.settle()
 
     def set_backward_passes_per_step(self, passes: int) -> None:
-        """Set the attribute, and tell an inner optimizer of Horovod."""
         self.backward_passes_per_step = passes
         getattr(self.inner, "set_backward_passes_per_step", lambda _: None)(passes)
 

@@ -25,7 +25,6 @@ class HorovodEngine(Engine):
         self._versions: list[tuple[Tensor, int]] = []
 
     def names(self) -> dict[int, str]:
-        """Return the names that the script gave to Horovod, by ``id``."""
         return super().names() | {id(parameter): name for name, parameter in self._named}
 
     def first_transport(
@@ -55,7 +54,6 @@ class HorovodEngine(Engine):
         return self._initialization is None or self._initialization is initialization()
 
     def new_transport(self) -> Transport | None:
-        """Return a new transport if ``hvd.init()`` has been called again."""
         return None if self.is_current else self._connect()
 
     def _connect(self) -> Transport:
