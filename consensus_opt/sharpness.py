@@ -268,7 +268,6 @@ class _Mean:
     """Evaluates points around the mean model, one for each worker of this process.
 
     Attributes:
-        workers: Number of workers.
         norm: ``||x_A||``.
         radii: ``||x_m - x_A||``, shape ``batch``.
         directions: u_m.

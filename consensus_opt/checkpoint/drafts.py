@@ -40,7 +40,6 @@ class Draft(NamedTuple):
     Attributes:
         home: The folder that holds them.
         name: The name of the target in that folder; empty if the folder itself is the target.
-        mark: The mark of the save.
     """
 
     home: Path
@@ -97,7 +96,6 @@ class Draft(NamedTuple):
         return _is_cut_copy(self.target, self.path)  # or may have saved another file there
 
     def copy_to_target(self) -> None:
-        """Give the target what the current draft holds."""
         if self.path.is_dir():
             saved = _pointer(self.home, self.name).read_text().partition(" ")[2]
             copies.replace_files(self.path, self.target, re.compile(saved))

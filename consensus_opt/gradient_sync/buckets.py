@@ -8,7 +8,6 @@ The ranks of FSDP and DeepSpeed run the same passes, so there the ``HookedAverag
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from functools import partial
 from typing import Any
 
 import torch
@@ -53,24 +52,19 @@ def start_bucket(exchange: Exchange, gradients: Named, shapes: Shapes | None = N
     return bucket
 
 
-def _exchange(
-    exchange: Exchange, names: Sequence[str], flat: Tensor, views: Sequence[Tensor]
-) -> list[Pending]:
-    gradients = list(map(Gradient.of, names, views, strict=True))
-    pending = exchange.start(flat, gradients)
-    return [pending]
-
-
-def _compare(exchange: Exchange, comparison: Comparison, named: Named, has_data: bool) -> Pending:
-    """Compare parameters by name, because the ranks' optimizers may list them in any order."""
-    exchange.checker.names |= {id(p): name for name, p in named.items()}
-    return comparison.start([named[name] for name in sorted(named)], has_data)
-
-
 def reduction_of(exchange: Exchange) -> Reduction:
     """Return what lets a ``GradientAverager`` send its buckets through an exchange."""
-    compare = partial(_compare, exchange, Comparison(exchange))
-    return Reduction(partial(_exchange, exchange), bucket_values, compare, exchange.waiting)
+    comparison = Comparison(exchange)
+
+    def start(names: Sequence[str], flat: Tensor, views: Sequence[Tensor]) -> list[Pending]:
+        return [exchange.start(flat, list(map(Gradient.of, names, views, strict=True)))]
+
+    def compare(named: Named, has_data: bool) -> Pending:
+        """Compare by name, because the ranks' optimizers may list the parameters in any order."""
+        exchange.checker.names |= {id(p): name for name, p in named.items()}
+        return comparison.start([named[name] for name in sorted(named)], has_data)
+
+    return Reduction(start, bucket_values, compare, exchange.waiting)
 
 
 class HookedAverager:
@@ -123,8 +117,7 @@ class HookedAverager:
             has_all = all(each in self._arrived for each in names)
             if not has_all or (name in names and self._may_still_change(parameter)):
                 break
-            bucket = self._start(names)
-            self._started.append(bucket)
+            self._started.append(self._start(names))
         if is_in_backward():
             after_backward(self._end_pass)  # each time: a pass that raises drops its callbacks
         elif len(self._arrived) == sum(p.requires_grad for p in self._parameters.values()):
@@ -168,9 +161,7 @@ class HookedAverager:
         self.has_run = True
         started = self._started
         self._started = []
-        for names in self._plan[len(started) :]:
-            bucket = self._start(names)
-            started.append(bucket)
+        started += map(self._start, self._plan[len(started) :])
         compared = self._comparison.start([*self._parameters.values()])
         repeated = self._agree()
         for names, bucket in zip(self._plan, started, strict=True):

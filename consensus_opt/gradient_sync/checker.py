@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING
 from weakref import WeakSet
 
 import torch
@@ -14,9 +13,7 @@ from consensus_opt.rounds.monitoring.telemetry import RoundRecord
 from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports.tensors import is_capturing
 from consensus_opt.transports.transport import SoloTransport, Transport
-
-if TYPE_CHECKING:
-    from consensus_opt.gradient_sync.comparison import Comparison
+lazy from consensus_opt.gradient_sync.comparison import Comparison
 
 
 class Checker:
@@ -26,7 +23,6 @@ class Checker:
         is_on: Whether each pass sends a message. All ranks must agree on it.
         compares: Whether those messages compare checksums; ``auto()`` needs them anyway.
         expects_identical: False while another method has left the workers apart.
-        step: The number of the current step.
         names: The names of parameters by their ``id``, in the order of the model.
         stored_values: Returns the tensors that hold a parameter's values on this rank, for those
             parameters that an engine shards itself, or for which it keeps master weights.

@@ -49,7 +49,9 @@ class Checksums:
         self._owners = defaultdict[torch.device, list[int]](list)  # the parameter of each chunk
         chunks = defaultdict[torch.device, list[Tensor]](list)
         for index, tensors in enumerate(parameters):
-            for tensor in filter(_is_plain, map(local, tensors)):
+            for tensor in map(local, tensors):
+                if tensor.layout != torch.strided or hasattr(tensor, "__tensor_flatten__"):
+                    continue  # it is sparse, or a subclass that wraps other tensors
                 own = list(_chunks(_words(tensor)))
                 chunks[tensor.device] += own
                 self._owners[tensor.device] += [index] * len(own)
@@ -65,12 +67,6 @@ class Checksums:
             for index, value in zip(self._owners[device], copy.values.tolist(), strict=True):
                 sums[index].append(value)
         return [_digest(each) if each else ABSENT for each in sums]
-
-
-def _is_plain(tensor: Tensor) -> bool:
-    """Tell whether a tensor is dense, and no subclass that wraps other tensors."""
-    is_wrapper = hasattr(tensor, "__tensor_flatten__")
-    return tensor.layout == torch.strided and not is_wrapper
 
 
 def _words(tensor: Tensor) -> Tensor:

@@ -20,7 +20,6 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -80,14 +79,6 @@ class _Check:
     checksums: Checksums | None = None
 
 
-class _Gather(NamedTuple):
-    """The messages of all workers, which ``rows`` holds once ``pending`` is complete."""
-
-    pending: Pending
-    rows: Rows
-    find_difference: Callable[[], Difference | None]
-
-
 class Comparison:
     """Compares the parameters of one source of buckets, the ``number``-th one of its exchange."""
 
@@ -101,7 +92,8 @@ class Comparison:
         self._detector = _LoadDetector()
         self.has_loaded = False  # since the last message
         self._check: _Check | None = None
-        self._gather: _Gather | None = None
+        # The gather in flight, the rows that it fills, and what finds a difference in them.
+        self._gather: tuple[Pending, Rows, Callable[[], Difference | None]] | None = None
         self._captured: Sequence[Tensor] = ()  # the parameters of a pass in a CUDA graph
 
     def start(self, parameters: Sequence[Tensor], has_data: bool = True) -> Pending:
@@ -199,20 +191,20 @@ class Comparison:
             pending = self._exchange.start_gather(torch.from_numpy(own), torch.from_numpy(rows))
         find = partial(differences.find_difference, rows, self._names())
         checker.log.unread_checks.add(find)
-        self._gather = _Gather(pending, rows, find)
+        self._gather = pending, rows, find
 
     def _receive(self) -> None:
         """Read the messages in flight, if any. All ranks draw the same conclusions from them."""
-        gather = self._gather
-        if gather is None:
+        if self._gather is None:
             return
+        pending, rows, find_difference = self._gather
         self._gather = None
         with self._exchange.waiting(_HOST):
-            gather.pending.wait()
-        self._checker.log.read_check(gather.find_difference)
-        header = Header.of(gather.rows)
+            pending.wait()
+        self._checker.log.read_check(find_difference)
+        header = Header.of(rows)
         self._checker.granted = header.request if header.has_data else 0
-        busy = enumerate(gather.rows[:, -1].tolist())
+        busy = enumerate(rows[:, -1].tolist())
         self._checker.timer.of_workers = {worker: each / 1e6 for worker, each in busy if each}
         if header.has_checksums:
             self._check = None

@@ -1,7 +1,7 @@
 """Hands the buckets of DistributedDataParallel to an exchange, from its communication hook."""
 
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import Any
 from weakref import ref
 
 import torch
@@ -37,14 +37,6 @@ def advice_on_buffers(found: Iterable[DDP]) -> str:
     )
 
 
-class _Started(NamedTuple):
-    """A bucket in flight, and the future through which DDP gets its mean."""
-
-    chunks: list[Pending]
-    future: Any
-    flat: torch.Tensor
-
-
 class BucketHook:
     """Hands the buckets of one DDP to an exchange."""
 
@@ -52,7 +44,8 @@ class BucketHook:
 
     def __init__(self) -> None:
         self.ddp: Any = lambda: None  # a weak reference, once it serves a DDP
-        self._started: list[_Started] = []
+        # The chunks of each bucket in flight, and the future through which DDP gets its buffer.
+        self._started: list[tuple[list[Pending], Any, torch.Tensor]] = []
         self._index = -1  # of this pass's latest bucket
 
     def serve(self, ddp: DDP, exchange: Exchange, number: int = 0) -> None:
@@ -74,14 +67,13 @@ class BucketHook:
         self._averaged.update(map(id, parameters))
         ddp = self.ddp()
         if ddp._join_config.enable and not ddp._divide_by_initial_world_size:
-            share = _share_with_data(ddp, flat.device)
-            flat.div_(share)
+            flat.div_(_share_with_data(ddp, flat.device))
         if flat.is_sparse:
             future = allreduce_hook(ddp.process_group, bucket)
         else:
             future = torch.futures.Future(devices=[flat.device] if flat.is_cuda else None)
             chunks = self._start(flat, parameters)
-            self._started.append(_Started(chunks, future, flat))
+            self._started.append((chunks, future, flat))
         # In the first pass of a static graph all buckets have the index 0, and so none is the last.
         may_be_last = bucket.is_last() or bucket.index() <= self._index
         self._index = -1 if bucket.is_last() else bucket.index()
@@ -108,23 +100,20 @@ class BucketHook:
         key = tuple(map(id, parameters))
         if key not in self._chunks:
             gradients = {Gradient.of(self.names[id(p)], p): p for p in parameters}
-            most = _CHUNK_BYTES_ALONE if self.exchange.is_alone else _CHUNK_BYTES
+            most = _CHUNK_BYTES_ALONE if self.exchange.place.ranks == 1 else _CHUNK_BYTES
             self._chunks[key] = list(fill(gradients, most))
         chunks = self._chunks[key]
         sizes = [sum(each.size for each in chunk) for chunk in chunks]
-        started = []
-        for values, chunk in zip(torch.split(flat[: sum(sizes)], sizes), chunks, strict=True):
-            pending = self.exchange.start(values, chunk)
-            started.append(pending)
-        return started
+        values = torch.split(flat[: sum(sizes)], sizes)
+        return list(map(self.exchange.start, values, chunks, strict=True))
 
     def _finish(self) -> None:
         """Wait for all buckets in their order, and free each chunk's messages once it is done."""
         while self._started:
-            bucket = self._started.pop(0)
-            while bucket.chunks:
-                bucket.chunks.pop(0).wait()
-            bucket.future.set_result(bucket.flat)
+            chunks, future, flat = self._started.pop(0)
+            while chunks:
+                chunks.pop(0).wait()
+            future.set_result(flat)
 
 
 def _share_with_data(ddp: DDP, device: torch.device) -> torch.Tensor:

@@ -52,7 +52,6 @@ class ExactMessages:
         return across.start_all_to_all(_as_bytes(means), _as_bytes(self._slices))
 
     def decode_shards(self, inside: Transport) -> None:
-        """All-gather the shards inside the node."""
         inside.all_gather(self.flat)
 
     def simulate(self) -> None:

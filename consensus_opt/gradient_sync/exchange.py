@@ -57,7 +57,6 @@ class Exchange:
         timing: Returns a context manager that times how long a device waits.
         holds_buckets: Whether buckets leave the node only once one of them is waited for.
         frugal_values: The values still to be sent in 2 bits, as ``auto()`` does at its start.
-        latest_bits: Those of the latest bucket.
         checker: Sets up the check that the workers are identical, which is off at first.
         sketch: If set, it gets this rank's own gradients before they are averaged.
     """
@@ -84,7 +83,6 @@ class Exchange:
 
     @classmethod
     def of(cls, method: Method) -> Exchange:
-        """Return an exchange with the settings of this ``quantized_gradients()``."""
         assert method.gradient_bits is not None
         return cls(method.gradient_bits)
 
@@ -96,7 +94,7 @@ class Exchange:
         self._inside = inside[0] if inside else SoloTransport()
         self._across = across
         worker = None if across.batch else across.rank
-        self._place = Place(across.size, worker, self._inside.size, self._inside.rank)
+        self.place = Place(across.size, worker, self._inside.size, self._inside.rank)
         self._layouts: dict[str, Layout] = {}
 
     def open(self) -> None:
@@ -127,17 +125,12 @@ class Exchange:
     @property
     def ranks(self) -> int:
         """The number of ranks over which gradients are averaged."""
-        return self._place.workers * self._place.ranks
+        return self.place.workers * self.place.ranks
 
     @property
     def is_captured(self) -> bool:
         """Whether a CUDA graph has captured buckets, which its replays will go on sending."""
         return bool(self._captured)
-
-    @property
-    def is_alone(self) -> bool:
-        """Whether this rank is the only one of its node."""
-        return self._place.ranks == 1
 
     # ------------------------------------------------------------------ a bucket
 
@@ -145,7 +138,7 @@ class Exchange:
     @without_autocast()
     def start(self, flat: Tensor, gradients: Sequence[Gradient]) -> Pending:
         """Start to average ``flat`` in place, which holds these gradients one after the other."""
-        place = self._place
+        place = self.place
         if self.sketch is not None and not is_capturing(flat.device):
             views = flat.split_with_sizes([each.size for each in gradients], -1)
             self.sketch.add({each.name: view for each, view in zip(gradients, views, strict=True)})
@@ -194,11 +187,11 @@ class Exchange:
 
     def _messages(self, flat: Tensor, layout: Layout | None) -> Messages:
         if layout is None:
-            return ExactMessages(flat, self._place)
+            return ExactMessages(flat, self.place)
         if self._residuals_of != self._key:  # they were loaded from another rank, or another job
             self._residuals_of = self._key
             self._residuals = ErrorFeedback(Residuals(), Residuals())
-        return BucketMessages(flat, layout, self._place, self._residuals, self._zero_sums(layout))
+        return BucketMessages(flat, layout, self.place, self._residuals, self._zero_sums(layout))
 
     def _zero_sums(self, layout: Layout) -> Tensor | None:
         """Return the zeros to which a bucket adds its squared norms, or None if it measures none.
@@ -216,7 +209,7 @@ class Exchange:
     def _count(self, bucket: Messages) -> None:
         self.count += 1
         self.bytes_sent += bucket.bytes_sent
-        self.plain_bytes += 2 * (self._place.workers - 1) * bucket.flat.nbytes // self.ranks
+        self.plain_bytes += 2 * (self.place.workers - 1) * bucket.flat.nbytes // self.ranks
         if self.sums is not None and bucket.sums is not None:
             self.sums.append(bucket.sums)
 
@@ -229,9 +222,9 @@ class Exchange:
         """Return the layout of a bucket, which is cached until its gradients are regrouped."""
         layout = self._layouts.get(gradients[0].name)
         wanted = gradients, self.latest_bits, device
-        if layout is None or (layout.gradients, layout.codec.bits, layout.device) != wanted:
+        if layout is None or (layout.gradients, layout.bits, layout.device) != wanted:
             refuse_capture(device)
-            layout = Layout(gradients, self.latest_bits, self._place, device)
+            layout = Layout(gradients, self.latest_bits, self.place, device)
             self._layouts |= dict.fromkeys((each.name for each in gradients), layout)
         return layout
 
@@ -240,13 +233,13 @@ class Exchange:
     def _finish(self, pending: Pending, bucket: Messages) -> None:
         with self.waiting(bucket.flat.device):
             pending.wait()
-            if self._place.ranks > 1:  # only the training thread may call the node's NCCL
+            if self.place.ranks > 1:  # only the training thread may call the node's NCCL
                 bucket.decode_shards(self._inside)
 
     def start_gather(self, own: Tensor, rows: Tensor) -> Pending:
         """Start to all-gather a few CPU values between the workers, behind the started buckets."""
-        rows[self._place.worker] = own
-        if self._place.workers == 1:
+        rows[self.place.worker] = own
+        if self.place.workers == 1:
             return Done()
         stages = self._opened()
         if stages.first.waits_on_device:  # gloo carries them, beside the buckets of NCCL
@@ -280,7 +273,7 @@ class Exchange:
     @property
     def _key(self) -> str:
         """The bits and this rank's place in the job; residuals are valid only for the same ones."""
-        return json.dumps([self.bits, *self._place])
+        return json.dumps([self.bits, *self.place])
 
     def save(self) -> dict[str, Any] | None:
         """Return this rank's residuals; None if it has none yet."""

@@ -1,7 +1,6 @@
 """``quantized_gradients()`` as a communication hook that a script registers, without an optimizer.
 
-This module does not postpone its annotations, because DDP rejects a hook whose annotations are
-strings.
+DDP rejects a hook whose annotations are strings, so this module must not postpone them.
 """
 
 from collections.abc import Iterator, Sequence

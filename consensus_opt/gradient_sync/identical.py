@@ -55,8 +55,7 @@ def _drop_unmatched_state(context: Context, parameters: Sequence[Tensor]) -> Non
     """Let the state of a parameter start anew, if some workers have never had its gradient."""
     state: Any = context.engine.state
     texts = [f"{number} {_structure(state.get(p, {}))}" for number, p in enumerate(parameters)]
-    on_all_ranks = common(context.transport.levels(), texts)
-    matching = set(on_all_ranks)
+    matching = set(common(context.transport.levels(), texts))
     for parameter, text in zip(parameters, texts, strict=True):
         if text not in matching:
             state.pop(parameter, None)

@@ -6,6 +6,7 @@ change, as DDP's do after the first step, and the result does not depend on the 
 
 import math
 from collections.abc import Iterator
+from dataclasses import dataclass
 from itertools import chain
 from typing import NamedTuple
 
@@ -75,6 +76,7 @@ class Place(NamedTuple):
     rank: int
 
 
+@dataclass(eq=False)
 class Layout:
     """How a bucket is divided between the ranks and the nodes.
 
@@ -87,22 +89,18 @@ class Layout:
         of_slice: The codec for the slice of that shard which this node averages.
         rows: The number of blocks in each run of this rank's shard, by owner.
         slices: The number of rows in this rank's message to each owner.
-        partitions: How each gradient is cut.
-        residual_names: The name of each gradient's residuals.
     """
 
-    def __init__(
-        self,
-        gradients: tuple[Gradient, ...],
-        bits: int,
-        place: Place,
-        device: torch.device,
-    ) -> None:
-        self.gradients = gradients
-        self.device = device
+    gradients: tuple[Gradient, ...]
+    bits: int
+    place: Place
+    device: torch.device
+
+    def __post_init__(self) -> None:
+        bits, place, device = self.bits, self.place, self.device
         owners = place.workers if place.workers > 2 and place.worker is not None else 1
         column_scales = has_column_scales(bits)
-        self.partitions = list(_partitions(gradients, place.ranks, owners, column_scales))
+        self.partitions = list(_partitions(self.gradients, place.ranks, owners, column_scales))
         self.residual_names = [each.residual_name for each in self.partitions]
         shards = [
             list(zip(*(each.runs(rank) for each in self.partitions), strict=True))

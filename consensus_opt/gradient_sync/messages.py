@@ -1,5 +1,7 @@
 """Encodes, sends, averages and decodes one bucket; ``stages.py`` runs these steps."""
 
+from dataclasses import dataclass
+
 import torch
 from torch import Tensor
 
@@ -10,6 +12,7 @@ from consensus_opt.transports.point_to_point import AllToAll
 from consensus_opt.transports.transport import Done, Pending, Then, Transport
 
 
+@dataclass(eq=False)
 class BucketMessages:
     """The messages of this rank's shard of one bucket, in one exchange.
 
@@ -19,54 +22,47 @@ class BucketMessages:
         bytes_sent: The payload that this process sends to other nodes.
     """
 
+    flat: Tensor
+    layout: Layout
+    place: Place
+    residuals: ErrorFeedback
+    sums: Tensor | None
+
     @torch.inference_mode(False)  # other threads write to the messages
-    def __init__(
-        self,
-        flat: Tensor,
-        layout: Layout,
-        place: Place,
-        residuals: ErrorFeedback,
-        sums: Tensor | None,
-    ) -> None:
-        self.flat = flat
-        self._layout = layout
-        workers = place.workers
-        self._workers = workers
-        self._worker = place.worker or 0
-        self._residuals = residuals
-        self.sums = sums
+    def __post_init__(self) -> None:
+        workers = self.place.workers
+        self._worker = self.place.worker or 0
         self._used: list[Tensor] = []  # a graph needs its residuals also after the buckets change
-        self._slices = layout.slices
-        rows = layout.codec.rows
-        owned = layout.of_slice.rows
-        width = row_bytes(layout.codec.bits)
+        rows = self.layout.codec.rows
+        owned = self.layout.of_slice.rows
+        width = row_bytes(self.layout.codec.bits)
         # Each node's message with the slice that this node owns; of two nodes, both own all.
         self._received = self._messages(workers, owned)
         # What is decoded in the end: the messages of two nodes, or else the owners' means.
         self._result = self._received if workers == 2 else self._messages(1, rows)
-        has_slices = len(self._slices) > 1  # the means then replace the slices that were sent
+        has_slices = len(self.layout.slices) > 1  # the means then replace the slices that were sent
         self._own = self._result[0] if has_slices else self._received[self._worker]
-        if place.worker is None:
+        if self.place.worker is None:
             self.bytes_sent = 2 * (workers - 1) * rows * width
         else:
             self.bytes_sent = (rows + (workers - 2) * owned) * width
 
     def _messages(self, *shape: int) -> Tensor:
-        return self.flat.new_empty((*shape, row_bytes(self._layout.codec.bits)), dtype=torch.uint8)
+        return self.flat.new_empty((*shape, row_bytes(self.layout.codec.bits)), dtype=torch.uint8)
 
     def _residual(self, residuals: Residuals, rows: list[list[int]]) -> Tensor:
-        residual = residuals.of_bucket(self._layout.residual_names, rows, self.flat.device)
+        residual = residuals.of_bucket(self.layout.residual_names, rows, self.flat.device)
         self._used.append(residual)
         return residual
 
     def send(self, reduced: Pending, across: AllToAll) -> Pending:
         """Encode the shard once the node has averaged it, and send each owner its slice."""
         reduced.wait()
-        residual = self._residual(self._residuals.sent, self._layout.rows)
-        self._layout.codec.encode(self.flat, residual, self._own, self.sums)
-        if self._workers == 2:
+        residual = self._residual(self.residuals.sent, self.layout.rows)
+        self.layout.codec.encode(self.flat, residual, self._own, self.sums)
+        if self.place.workers == 2:
             return across.start_all_to_all([self._own] * 2, self._received.unbind())
-        slices = torch.split(self._own, self._slices)
+        slices = torch.split(self._own, self.layout.slices)
         self._received[self._worker].copy_(slices[self._worker])
         return across.start_all_to_all(slices, self._received.unbind())
 
@@ -74,39 +70,39 @@ class BucketMessages:
         """Average this node's slice, and start to exchange the means."""
         sent.wait()
         posted: Pending = Done()
-        if self._workers > 2:
-            means = torch.split(self._result[0], self._slices)
-            self._average(self._layout.rows[self._worker], means[self._worker])
-            posted = across.start_all_to_all([means[self._worker]] * self._workers, means)
+        if self.place.workers > 2:
+            means = torch.split(self._result[0], self.layout.slices)
+            self._average(self.layout.rows[self._worker], means[self._worker])
+            posted = across.start_all_to_all([means[self._worker]] * self.place.workers, means)
         return Then(posted, self._decode_alone)
 
     def _decode_alone(self) -> None:
         """Decode during the backward pass, if the node has one rank and so needs no all-gather."""
-        if len(self._layout.codecs) == 1:
-            self._layout.codec.decode(self._result, self.flat)
+        if len(self.layout.codecs) == 1:
+            self.layout.codec.decode(self._result, self.flat)
 
     def _average(self, rows: list[int], mean: Tensor) -> None:
-        residual = self._residual(self._residuals.means, [rows])
-        self._layout.of_slice.average(self._received, residual, mean)
+        residual = self._residual(self.residuals.means, [rows])
+        self.layout.of_slice.average(self._received, residual, mean)
 
     def decode_shards(self, inside: Transport) -> None:
         """All-gather the shards inside the node while they are quantized, and decode them."""
-        codecs = self._layout.codecs
+        codecs = self.layout.codecs
         shards = self._messages(len(codecs), len(self._result), max(each.rows for each in codecs))
-        shards[inside.rank, :, : self._layout.codec.rows] = self._result
+        shards[inside.rank, :, : self.layout.codec.rows] = self._result
         inside.all_gather(shards.view(-1))
         for codec, messages in zip(codecs, shards, strict=True):
             codec.decode(messages[:, : codec.rows], self.flat)
 
     def simulate(self) -> None:
         """Do what all workers do, for stacked workers: ``flat`` has a row for each."""
-        codec = self._layout.codec
-        (rows,) = self._layout.rows
-        stacked = self._residual(self._residuals.sent, [rows] * self._workers)
-        residuals = stacked.tensor_split(self._workers)
+        codec = self.layout.codec
+        (rows,) = self.layout.rows
+        stacked = self._residual(self.residuals.sent, [rows] * self.place.workers)
+        residuals = stacked.tensor_split(self.place.workers)
         for values, residual, message in zip(self.flat, residuals, self._received, strict=True):
             codec.encode(values, residual, message, self.sums)
-        if self._workers > 2:
+        if self.place.workers > 2:
             self._average(rows, self._result[0])
         codec.decode(self._result, self.flat[0])
         self.flat[1:] = self.flat[0]

@@ -17,14 +17,11 @@ from torch import Tensor
 from consensus_opt.transports.point_to_point import AllToAll, PointToPoint
 from consensus_opt.transports.transport import Done, Pending, Then
 
-type Result = Any
-"""What the work of a stage returns."""
-
 
 class _Output(NamedTuple):
     """What a stage hands to the next one."""
 
-    result: Result
+    result: Any
     event: Any  # on a GPU it marks the end of the stage's kernels; otherwise None
 
 
@@ -90,7 +87,6 @@ class Stages:
         return Then(Done(), wait)
 
     def release(self) -> None:
-        """Start the held buckets, in their order."""
         while self._held:
             self._held.popleft()()
 
@@ -135,7 +131,7 @@ class _Stage:
         self._streams: dict[torch.device, Any] = {}
 
     def follow(
-        self, before: Future[_Output], work: Callable[[Pending], Result], device: torch.device
+        self, before: Future[_Output], work: Callable[[Pending], Any], device: torch.device
     ) -> Future[_Output]:
         """Run ``work`` in this stage's thread, on the result of the stage before."""
 
@@ -146,7 +142,7 @@ class _Stage:
         return self.thread.submit(run)
 
     @torch.no_grad()
-    def run(self, work: Callable[[], Result], device: torch.device, after: Any) -> _Output:
+    def run(self, work: Callable[[], Any], device: torch.device, after: Any) -> _Output:
         """Run ``work`` now; on a GPU its kernels go to the side stream, ``after`` an event."""
         if device.type != "cuda":
             return _Output(work(), None)

@@ -9,7 +9,7 @@ where the DDP leaves a parameter out.
 """
 
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -25,14 +25,6 @@ from consensus_opt.transports.tensors import layout
 _POSTPONED_BY: Any = WeakIdKeyDictionary()
 
 
-class _Overwritten(NamedTuple):
-    """A parameter's own values, and the checksum of those that have replaced them."""
-
-    parameter: Tensor
-    own: Tensor
-    checksum: int
-
-
 class Postponed:
     """The parameters that one optimizer broadcasts when a DDP is constructed around them.
 
@@ -41,7 +33,8 @@ class Postponed:
     """
 
     def __init__(self) -> None:
-        self._overwritten: dict[int, _Overwritten] = {}
+        # A parameter's own values, and the checksum of those that have replaced them.
+        self._overwritten: dict[Tensor, tuple[Tensor, int]] = {}
 
     def add(self, parameters: Iterable[Tensor]) -> None:
         for parameter in parameters:
@@ -56,16 +49,16 @@ class Postponed:
             copies = [p.detach().to("cpu", copy=True) for p in unequal]
             broadcast(context.transport, context.cut(unequal))
         for parameter, own in zip(unequal, copies, strict=True):
-            now = int(checksum(parameter.detach()))
-            self._overwritten[id(parameter)] = _Overwritten(parameter, own, now)
+            self._overwritten[parameter] = own, int(checksum(parameter.detach()))
 
     def restore(self, parameters: Iterable[Tensor] | None = None) -> None:
         """Give these parameters, or all, their own values back, unless the script wrote others."""
-        keys = list(self._overwritten if parameters is None else map(id, parameters))
-        for found in filter(None, (self._overwritten.pop(key, None) for key in keys)):
-            values = found.parameter.data
-            if values.shape == found.own.shape and int(checksum(values)) == found.checksum:
-                values.copy_(found.own)
+        for parameter in list(self._overwritten if parameters is None else parameters):
+            if parameter in self._overwritten:
+                own, broadcast_checksum = self._overwritten.pop(parameter)
+                values = parameter.data
+                if values.shape == own.shape and int(checksum(values)) == broadcast_checksum:
+                    values.copy_(own)
 
     def forget(self) -> None:
         """Free this rank's own values."""
@@ -76,7 +69,7 @@ class Postponed:
         found = [p for p in parameters if _POSTPONED_BY.get(p) is self]
         for parameter in found:
             del _POSTPONED_BY[parameter]
-            self._overwritten.pop(id(parameter), None)
+            self._overwritten.pop(parameter, None)
         return found
 
 

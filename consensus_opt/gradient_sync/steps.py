@@ -263,12 +263,7 @@ class GradientSteps(Keeper):
         context = self.context
         self.monitor.log.note_gradients(context.engine.parameters)
         if not self._has_stepped:
-            self._has_stepped = True
-            self.begin_call()
-            self._end_start()
-            self.monitor.start_log(context, self.state, self._advice())
-            if context.method.auto is not None and context.transport.size > 1:
-                self.trust_ratio = TrustRatio(context.engine.base_optimizer)
+            self._begin_first_step()
         self.route.before_update()
         if context.transport.batch:
             self._average_stacked()
@@ -288,17 +283,19 @@ class GradientSteps(Keeper):
         self.context.timer.note_exposure()
         self.exchange.holds_buckets = True
 
-    def _end_start(self) -> None:
-        """Undo the broadcast outside of DDP, if no constructor has told what lies there."""
+    def _begin_first_step(self) -> None:
+        context = self.context
+        self._has_stepped = True
+        self.begin_call()
+        advice = ""
         if (watch := self.route.watch) is not None:
+            # Undo the broadcast outside of DDP, if no constructor has told what lies there.
             self._postponed.restore(watch.parameters_outside())
             self._postponed.forget()
-
-    def _advice(self) -> str:
-        if self.route.watch is None or self.context.transport.size == 1:
-            return ""
-
-        return advice_on_buffers(self.route.watch.found)
+            advice = advice_on_buffers(watch.found) if context.transport.size > 1 else ""
+        self.monitor.start_log(context, self.state, advice)
+        if context.method.auto is not None and context.transport.size > 1:
+            self.trust_ratio = TrustRatio(context.engine.base_optimizer)
 
     def _average_stacked(self) -> None:
         """Average the gradients of stacked workers, each parameter as a bucket of its own."""

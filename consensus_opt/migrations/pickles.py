@@ -60,10 +60,6 @@ def _find(module: str, name: str) -> object:
     return pkgutil.resolve_name(f"consensus_opt.{_OLD_MODULES[module][name]}")
 
 
-def _add_old_names(module: ModuleType) -> None:
-    vars(module)["__getattr__"] = partial(_find, module.__name__)
-
-
 class _OldModules:
     """Finds and loads an old module that has no file any more."""
 
@@ -75,11 +71,12 @@ class _OldModules:
         """Let Python make an empty module."""
 
     def exec_module(self, module: ModuleType) -> None:
-        _add_old_names(module)
+        vars(module)["__getattr__"] = partial(_find, module.__name__)
 
 
 def install() -> None:
     """Serve the old paths. Call it after the package has imported those that still exist."""
-    sys.meta_path.append(_OldModules())
+    finder = _OldModules()
+    sys.meta_path.append(finder)
     for name in _OLD_MODULES.keys() & sys.modules.keys():
-        _add_old_names(sys.modules[name])
+        finder.exec_module(sys.modules[name])

@@ -47,8 +47,7 @@ class Resharding:
         self._exchanged.update(each.name for each in new)
         vote: Pending = Done()
         if any(_without_grid(each).residual_name in self.loaded for each in new):
-            is_agreed = _vote_to_move(inside, across)
-            if is_agreed:
+            if _vote_to_move(inside, across):
                 for each in new:
                     _move(each, residuals, inside, across)
         elif new:
@@ -65,8 +64,7 @@ def _without_grid(partition: Partition) -> Partition:
 def _drop_unmoved(in_grids: list[Partition], residuals: ErrorFeedback) -> None:
     for each in map(_without_grid, in_grids):
         residuals.means.take(each.residual_name)
-        dropped = residuals.sent.take(each.residual_name)
-        if dropped:
+        if residuals.sent.take(each.residual_name):
             warn(
                 "some loaded residuals of quantized gradients now belong to other ranks, and start "
                 "at zero, which costs one step's rounding; to keep them, load the state on all "

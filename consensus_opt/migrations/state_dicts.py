@@ -4,8 +4,6 @@ A new version adds one function to the table. It adds no key that a new optimize
 have: ``torch.distributed.checkpoint`` refuses a checkpoint that lacks a key of what it loads into.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -24,19 +24,13 @@ class _Segment(NamedTuple):
     row: int  # its first block in the chunk
 
 
-class _Span(NamedTuple):
-    """Contiguous values in the flat tensor, and the same ones in a chunk's flattened blocks."""
-
-    in_flat: slice
-    in_blocks: slice
-
-
 class Chunk:
     """Consecutive blocks of a message, which are copied in spans, or by index in a strided run."""
 
     def __init__(self, rows: slice, segments: list[_Segment], device: torch.device) -> None:
         self.rows = rows
-        self._spans: list[_Span] = []
+        self._in_flat: list[slice] = []  # the spans of contiguous values
+        self._in_blocks: list[slice] = []  # the same ones in the flattened blocks
         strided = []  # each whole block's row in the chunk, and its start in the flat tensor
         for run, offset, size, row in segments:
             whole = size // BLOCK if run.gap else 0
@@ -47,19 +41,19 @@ class Chunk:
             if rest:
                 start = run.position(offset + whole * BLOCK)
                 first = (row + whole) * BLOCK
-                self._spans.append(_Span(slice(start, start + rest), slice(first, first + rest)))
+                self._in_flat.append(slice(start, start + rest))
+                self._in_blocks.append(slice(first, first + rest))
         self._strided = Table(np.concatenate(strided, 1), device) if strided else None
 
     def view(self, flat: Tensor) -> Tensor | None:
         """Return the blocks without a copy, if they are whole and follow each other."""
         if self._strided is not None:
             return None
-        start = self._spans[0].in_flat.start
-        stop = self._spans[-1].in_flat.stop
-        for span in self._spans:
-            if span.in_blocks.stop % BLOCK or span.in_flat.start != start + span.in_blocks.start:
+        start = self._in_flat[0].start
+        for in_flat, in_blocks in zip(self._in_flat, self._in_blocks, strict=True):
+            if in_blocks.stop % BLOCK or in_flat.start != start + in_blocks.start:
                 return None
-        return flat[start:stop].view(-1, BLOCK)
+        return flat[start : self._in_flat[-1].stop].view(-1, BLOCK)
 
     def read(self, flat: Tensor) -> Tensor:
         """Return the blocks, as a view or else as a copy that is padded with zeros."""
@@ -67,8 +61,8 @@ class Chunk:
         if view is not None:
             return view
         blocks = flat.new_zeros(self.rows.stop - self.rows.start, BLOCK)
-        if self._spans:
-            torch._foreach_copy_(self._in_blocks(blocks), self._in_flat(flat))
+        if self._in_flat:
+            torch._foreach_copy_(_spans(blocks, self._in_blocks), _spans(flat, self._in_flat))
         if self._strided is not None:
             rows, starts = self._strided.on_device().unbind()
             values = flat.index_select(0, _positions(starts))
@@ -82,18 +76,16 @@ class Chunk:
             view.copy_(blocks)
             return
         blocks = blocks.to(flat.dtype)
-        if self._spans:
-            torch._foreach_copy_(self._in_flat(flat), self._in_blocks(blocks))
+        if self._in_flat:
+            torch._foreach_copy_(_spans(flat, self._in_flat), _spans(blocks, self._in_blocks))
         if self._strided is not None:
             rows, starts = self._strided.on_device().unbind()
             flat.index_copy_(0, _positions(starts), blocks.index_select(0, rows).view(-1))
 
-    def _in_flat(self, flat: Tensor) -> list[Tensor]:
-        return [flat[span.in_flat] for span in self._spans]
 
-    def _in_blocks(self, blocks: Tensor) -> list[Tensor]:
-        values = blocks.view(-1)
-        return [values[span.in_blocks] for span in self._spans]
+def _spans(values: Tensor, places: list[slice]) -> list[Tensor]:
+    flat = values.view(-1)
+    return [flat[each] for each in places]
 
 
 def chunks_of(runs: Sequence[Run], most: int, device: torch.device) -> Iterator[Chunk]:

@@ -32,10 +32,11 @@ bits of its shifts, and one with the upper two. A code times a step is exact in 
 device decodes bitwise identical values, with or without fused multiply-adds.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import InitVar, dataclass
 from functools import cached_property
-from itertools import chain
-from typing import Any, NamedTuple
+from itertools import chain, starmap
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -61,43 +62,25 @@ _GPU_ROWS = 1 << 16
 """The number of blocks in a chunk on a GPU, where larger chunks need fewer kernel launches."""
 
 
-class MeanFactors(NamedTuple):
-    """The two factors of a mean, whose product is ``1 / count``."""
-
-    before: float  # a power of two for each term, which keeps the sum from overflowing
-    after: float  # the rest, for the sum
-
-
-class _Contents(NamedTuple):
-    """The rows of several messages, sorted by their kind."""
-
-    headers: Header | None
-    blocks: Tensor
-
-
 def row_bytes(bits: int) -> int:
     """Return the size of a block in a message."""
     return BLOCK * bits // 8 + 2
 
 
-def code_range(bits: int) -> tuple[int, int]:
-    """Return the lowest and the highest code."""
-    highest = (1 << bits - 1) - 1
-    return (-2 if bits == 2 else -highest), highest
-
-
-def mean_factors(count: int) -> MeanFactors:
-    """Return the factors for a mean of ``count`` terms."""
+def _mean_factors(count: int) -> tuple[float, float]:
+    """Split ``1 / count``: a power of two for each term, so that no sum overflows, and the rest."""
     power = 1 << (count - 1).bit_length()
-    return MeanFactors(1 / power, power / count)
+    return 1 / power, power / count
 
 
 def kernel_arguments(received: Tensor) -> dict[str, Any]:
     """Describe stacked messages to a kernel, by the names of Triton's and in the order of C's."""
     layout = {"received": received, "senders": len(received), "stride": received.stride(0)}
-    return layout | mean_factors(len(received))._asdict()
+    before, after = _mean_factors(len(received))
+    return layout | {"before": before, "after": after}
 
 
+@dataclass(eq=False)
 class Codec:
     """Encodes and decodes some runs of a flat tensor; the host never waits for a GPU.
 
@@ -106,32 +89,36 @@ class Codec:
 
     Args:
         bits: 2, 4 or 8 for each value.
-        runs: Disjoint runs in the order of the message, each with the fields of a ``Run``. Each is
+        given: Disjoint runs in the order of the message, each with the fields of a ``Run``. Each is
             cut into blocks from its start.
-        device: Where the tensors are.
         column_scales: Whether to shift the columns, which 8 bits cannot. Otherwise a message has
             no headers, and the columns serve only to measure the error.
     """
 
-    def __init__(
-        self,
-        bits: int,
-        runs: Sequence[tuple[int, ...]],
-        device: torch.device,
-        column_scales: bool = False,
-    ) -> None:
-        self.bits = bits
-        given = [Run(*run) for run in runs]
-        self.runs = [run for run in given if run.length]
-        self.column_scales = column_scales
-        self.min_scale = MIN_STEP * 2**MAX_SHIFT if column_scales else MIN_STEP
-        self.kept_levels = KEPT_LEVELS if column_scales else 1
-        self._header_rows = [run.sent_header_rows(bits, column_scales) for run in self.runs]
+    bits: int
+    given: InitVar[Sequence[tuple[int, ...]]]
+    device: torch.device
+    column_scales: bool = False
+
+    def __post_init__(self, given: Sequence[tuple[int, ...]]) -> None:
+        self.runs = [run for run in starmap(Run, given) if run.length]
+        self.min_scale = MIN_STEP * 2**MAX_SHIFT if self.column_scales else MIN_STEP
+        self.kept_levels = KEPT_LEVELS if self.column_scales else 1
+        self._header_rows = [
+            run.sent_header_rows(self.bits, self.column_scales) for run in self.runs
+        ]
         self._block_rows = [run.blocks for run in self.runs]
         self.blocks = sum(self._block_rows)
         self.rows = self.blocks + sum(self._header_rows)
         self._has_columns = any(run.width for run in self.runs)
-        self._device = device
+
+    def _places(self) -> Iterator[tuple[Run, int, int, int]]:
+        """Yield each run, and the first row of its header, of its codes and of its residual."""
+        header = residual = 0
+        for run, header_rows in zip(self.runs, self._header_rows, strict=True):
+            yield run, header, header + header_rows, residual
+            header += header_rows + run.blocks
+            residual += run.blocks
 
     @cached_property
     def _extent(self) -> range:
@@ -143,16 +130,16 @@ class Codec:
 
     @cached_property
     def _chunks(self) -> list[Chunk]:
-        most = _CPU_ROWS if self._device.type == "cpu" else _GPU_ROWS
-        return list(chunks_of(self.runs, most, self._device))
+        most = _CPU_ROWS if self.device.type == "cpu" else _GPU_ROWS
+        return list(chunks_of(self.runs, most, self.device))
 
     @cached_property
     def _shifts(self) -> ColumnShifts:
-        return ColumnShifts(self.runs, self._device)
+        return ColumnShifts(self.runs, self.device)
 
     @cached_property
     def _factors(self) -> ColumnFactors:
-        return ColumnFactors(self.runs, self._device)
+        return ColumnFactors(self.runs, self.device)
 
     @torch.no_grad()
     def encode(
@@ -234,10 +221,10 @@ class Codec:
         runs = torch.split(blocks, self._block_rows)
         torch.cat([*chain(*zip(headers, runs, strict=True))], out=message)
 
-    def _split(self, received: Tensor) -> _Contents:
+    def _split(self, received: Tensor) -> tuple[Header | None, Tensor]:
         """Separate the headers of some messages from their blocks, which undoes :meth:`_join`."""
         if self.rows == self.blocks:
-            return _Contents(None, received)
+            return None, received
         sizes = [*chain(*zip(self._header_rows, self._block_rows, strict=True))]
         parts = torch.split(received, sizes, 1)
         rows = torch.cat(parts[::2], 1)
@@ -246,7 +233,7 @@ class Codec:
         if self.bits == 2:
             shifts = shifts[:, ::2] | shifts[:, 1::2] << 2
             tops = tops[:, ::2]
-        return _Contents(Header(shifts, tops), torch.cat(parts[1::2], 1))
+        return Header(shifts, tops), torch.cat(parts[1::2], 1)
 
     def _encode(
         self,
@@ -264,7 +251,7 @@ class Codec:
 
         # Find each block's scale.
         largest = values.abs().amax(1, keepdim=True)
-        lowest, highest = code_range(self.bits)
+        highest = 2 ** (self.bits - 1) - 1
         if self.bits == 2:
             scale = self._signed_scale(values)
         else:
@@ -282,7 +269,7 @@ class Codec:
 
         # Round, and keep what is lost for the next step.
         wanted = fed.add_(own)
-        codes = wanted.round().clamp_(lowest, highest)
+        codes = wanted.round().clamp_(-2 if self.bits == 2 else -highest, highest)
         error = wanted.sub_(codes)
         if sums is not None:
             _measure(error, own, scale, factors if shifted is None else None, sums)
@@ -338,7 +325,7 @@ def _measure(
 
 def _mean(sent: Tensor, bits: int, factors: Tensor | None, out: Tensor | None = None) -> Tensor:
     """Decode the blocks of some messages, and add them in their order."""
-    before, after = mean_factors(len(sent))
+    before, after = _mean_factors(len(sent))
     scales = sent[..., -2:].view(torch.bfloat16).float().mul_(before)
     for sender, rows in enumerate(sent):
         codes = _unpack(rows[:, :-2], bits)

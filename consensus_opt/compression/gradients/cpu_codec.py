@@ -15,11 +15,7 @@ SOURCE = Path(__file__).with_suffix(".c")
 
 
 class CpuCodec(Codec):
-    """Calls ``cpu_codec.c``; other dtypes and layouts fall back to the plain operations.
-
-    The results are bitwise identical to those of the plain operations. The exceptions are the
-    payload of a decoded NaN, and ``sums``, which are added in another order.
-    """
+    """Calls ``cpu_codec.c``; other dtypes and layouts fall back to the plain operations."""
 
     def encode(
         self, flat: Tensor, residual: Tensor, message: Tensor, sums: Tensor | None = None
@@ -73,13 +69,6 @@ class CpuCodec(Codec):
 
         The runs are sorted by their start, so that those of one gradient follow each other.
         """
-        entries = []
-        header_row = 0
-        residual_row = 0
-        for run in self.runs:
-            codes_row = header_row + run.sent_header_rows(self.bits, self.column_scales)
-            entries.append([*run, run.width, run.header_rows, header_row, codes_row, residual_row])
-            header_row = codes_row + run.blocks
-            residual_row += run.blocks
+        entries = [[*run, run.width, run.header_rows, *rows] for run, *rows in self._places()]
         numbers = [self.bits, self.column_scales, self.kept_levels, self._pitch, len(entries)]
         return torch.tensor([*chain(numbers, *sorted(entries))], dtype=torch.int64, device="cpu")

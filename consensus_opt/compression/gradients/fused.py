@@ -20,17 +20,8 @@ ROWS = 16
 """The number of blocks in the tile of a Triton program; each of its 128 threads has 8 values."""
 
 
-class _GradientEntry(NamedTuple):
-    """A gradient with columns, as the kernel ``find_exponents`` reads it."""
-
-    origin: int
-    size: int
-    columns: int
-    top: int  # the index of its top among the exponents; those of its columns follow
-
-
 class _RunEntry(NamedTuple):
-    """A run, as the other kernels read it; ``kernels.py`` has a constant for each field."""
+    """A run, as the kernels read it; ``kernels.py`` has a constant for each field."""
 
     start: int
     length: int
@@ -44,51 +35,33 @@ class _RunEntry(NamedTuple):
 
 
 class FusedCodec(Codec):
-    """Launches ``kernels.py``; other dtypes and layouts fall back to the plain operations.
+    """Launches ``kernels.py``; other dtypes and layouts fall back to the plain operations."""
 
-    The results are bitwise identical to those of the plain operations. The exceptions are the
-    payload of a decoded NaN, and ``sums``, which are added in no fixed order.
-    """
-
-    def __init__(
-        self,
-        bits: int,
-        runs: Sequence[tuple[int, ...]],
-        device: torch.device,
-        column_scales: bool = False,
-    ) -> None:
-        super().__init__(bits, runs, device, column_scales)
-        self._runs = _TileTable(device)
-        self._gradients = _TileTable(device)
+    def __post_init__(self, given: Sequence[tuple[int, ...]]) -> None:
+        super().__post_init__(given)
+        self._no_sums = torch.empty(0, dtype=torch.float64, device=self.device)
+        self._runs = _TileTable(self.device)
+        self._gradients = _TileTable(self.device)  # the kernel find_exponents has their fields
         self._exponents = 0  # the number of tops and columns in all gradients
-        self._fill_tables()
-        self._no_sums = torch.empty(0, dtype=torch.float64, device=device)
-
-    def _fill_tables(self) -> None:
-        tops: dict[int, int] = {}  # by the gradient's origin
-        residual_row = 0
-        header_row = 0
-        for run in self.runs:
+        tops: dict[int, int] = {}  # by the gradient's origin; the exponents of its columns follow
+        for run, header, codes, residual in self._places():
             if run.columns and run.origin not in tops:
                 tops[run.origin] = self._exponents
                 self._exponents += 1 + run.columns
                 tiles = ceil_div(run.columns, BLOCK) * ceil_div(run.size, run.columns * ROWS)
-                gradient = _GradientEntry(run.origin, run.size, run.columns, tops[run.origin])
-                self._gradients.add(tiles, gradient)
+                self._gradients.add(tiles, (run.origin, run.size, run.columns, tops[run.origin]))
             entry = _RunEntry(
                 start=run.start,
                 length=run.length,
-                residual=residual_row,
-                header=header_row,
-                codes=header_row + run.sent_header_rows(self.bits, self.column_scales),
+                residual=residual,
+                header=header,
+                codes=codes,
                 columns=run.columns - run.gap,
                 column=(run.start - run.origin) % max(run.columns, 1),
                 top=tops.get(run.origin, 0),
                 gap=run.gap,
             )
             self._runs.add(ceil_div(run.blocks, ROWS), entry)
-            residual_row += run.blocks
-            header_row = entry.codes + run.blocks
 
     def encode(
         self, flat: Tensor, residual: Tensor, message: Tensor, sums: Tensor | None = None
@@ -135,7 +108,7 @@ class _TileTable(Table):
         self._tiles = 0
         super().__init__(self.entries, device)
 
-    def add(self, tiles: int, fields: _RunEntry | _GradientEntry) -> None:
+    def add(self, tiles: int, fields: tuple[int, ...]) -> None:
         self.entries.append((self._tiles, *fields))
         self._tiles += tiles
 

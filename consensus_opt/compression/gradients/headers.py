@@ -24,13 +24,6 @@ class _Cycle(NamedTuple):
     period: int
 
 
-class _Extremes(NamedTuple):
-    """The highest and the lowest value in each column of a gradient."""
-
-    highest: Tensor
-    lowest: Tensor
-
-
 class ColumnShifts:
     """Finds the header of some runs, at least one of which must have columns."""
 
@@ -50,8 +43,7 @@ class ColumnShifts:
     def header(self, flat: Tensor) -> Header:
         """Return the column scales of the gradients in ``flat``."""
         extremes = [_extremes(flat, run) for run in self._gradients.values()]
-        highest = torch.cat([each.highest for each in extremes])
-        lowest = torch.cat([each.lowest for each in extremes])
+        highest, lowest = map(torch.cat, zip(*extremes, strict=True))
         largest = torch.maximum(highest, lowest.neg_())
         exponents = (largest.float().view(torch.int32) >> 23 & 0xFF).clamp_(max=MAX_EXPONENT)
         gradients = self._gradient_of_column.on_device()
@@ -103,14 +95,15 @@ def _indices(cycles: Table) -> Tensor:
     return counted.remainder_(period).add_(base)
 
 
-def _extremes(flat: Tensor, run: Run) -> _Extremes:
+def _extremes(flat: Tensor, run: Run) -> tuple[Tensor, Tensor]:
+    """Return the highest and the lowest value in each column of a run's gradient."""
     gradient = flat[run.origin : run.origin + run.size]
     if run.columns == run.size:
-        return _Extremes(gradient, gradient)
+        return gradient, gradient
     whole = run.size - run.size % run.columns
     rows = gradient[:whole].view(-1, run.columns)
     rest = gradient[whole:]
     highest = rows.amax(0)
     if len(rest):
         highest[: len(rest)] = torch.maximum(highest[: len(rest)], rest.abs())
-    return _Extremes(highest, rows.amin(0))
+    return highest, rows.amin(0)

@@ -166,7 +166,6 @@ class _Received(ErrorFeedback):
 def _message_buffer(
     transport: Transport, values: Tensor, kind: str
 ) -> AbstractContextManager[Tensor]:
-    """Borrow a scratch buffer for the message of these values."""
     shape = *values.shape[:-1], message_bytes(values.shape[-1], kind)
     return transport.scratch(values.new_empty((), dtype=torch.uint8).expand(shape))
 

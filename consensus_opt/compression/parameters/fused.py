@@ -95,7 +95,7 @@ class FusedOperations(Operations):
         gate: Tensor | None,
     ) -> None:
         numbers = {name: float(value) for name, value in factors._asdict().items()}
-        self._apply("apply_mean", reference, message, received, gate, **numbers)
+        self._apply("apply_mean", received, gate, reference=reference, message=message, **numbers)
 
     def apply_gossip(
         self,
@@ -109,33 +109,23 @@ class FusedOperations(Operations):
     ) -> None:
         self._apply(
             "apply_gossip",
-            reference,
-            message,
             received,
             gate,
+            reference=reference,
+            message=message,
             senders=len(weights),
             weights=_constant(tuple(weight for (weight,) in weights), message.device),
             correction=correction,
             strength=float(strength),
         )
 
-    def _apply(
-        self,
-        name: str,
-        reference: Tensor,
-        message: Tensor,
-        received: Tensor,
-        gate: Tensor | None,
-        **others: Any,
-    ) -> None:
-        device = message.device
+    def _apply(self, name: str, received: Tensor, gate: Tensor | None, **others: Any) -> None:
+        device = received.device
         self._launch(
             name,
             self.blocks.group,
             addresses=self.blocks.addresses,
             lengths=self.blocks.lengths,
-            reference=reference,
-            message=message,
             received=received,
             stride=received.stride(0) // BLOCK_BYTES,
             gate=_constant((True,), device, torch.bool) if gate is None else gate.to(device),

@@ -130,8 +130,7 @@ class LowRank(OneBit):
 class _Model:
     """Views of the matrices and of the other values, in the parameters and in the reference.
 
-    Attributes:
-        residual: The residual of the other values' mean: the given one, unless it does not fit.
+    It takes over the given residual of the other values' mean, unless that does not fit.
     """
 
     def __init__(self, split: Split, reference: Sequence[Tensor], residual: Tensor) -> None:

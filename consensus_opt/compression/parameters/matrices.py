@@ -65,11 +65,8 @@ class Batch(NamedTuple):
 class Split:
     """The parameters as batches of matrices, and the other values.
 
-    Args:
-        x: The parameters.
-        group: Messages consist of groups of this many blocks, as in ``Blocks``.
-
     Attributes:
+        group: Messages consist of groups of this many blocks, as in ``Blocks``.
         batches: The matrices. There are none if they make up too little of the model, or if it
             lies on several devices.
         bits: The bits of each value of a factor. The mean of more than two workers is quantized

@@ -31,13 +31,8 @@ def mixed(
 ) -> Iterator[Pending]:
     """Average one bucket between the workers, each rank of a worker one shard of it.
 
-    Args:
-        transport: Reaches the other workers.
-        values: The values of the bucket.
-        target: Gets the result; it may be ``values``.
-        matrices: One for each exchange; None for the mean over all workers.
-        compression: The compressor of this bucket.
-        weight: This worker's weight, shape ``batch``, 1 on average; None for equal weights.
+    ``target`` gets the result, and may be ``values``. ``weight`` is this worker's, of shape
+    ``batch`` and 1 on average; None stands for equal weights.
     """
     if weight is not None:
         values = target.copy_(weighted(values, weight))

@@ -25,8 +25,8 @@ import torch
 from torch import Tensor
 
 from consensus_opt.compression.checksums import checksum
+from consensus_opt.compression.parameters import codecs
 from consensus_opt.compression.parameters.blocks import Blocks
-from consensus_opt.compression.parameters.first_reference import broadcast_reference
 from consensus_opt.compression.parameters.model import ModelCompressor, Probe, Runs
 from consensus_opt.compression.parameters.plain import Part
 from consensus_opt.compression.parameters.self_check import operations_for
@@ -144,7 +144,7 @@ class OneBit(ModelCompressor):
         reference.nan_to_num_(0.0, 0.0, 0.0)
         is_shared = _is_identical(transport, checksum(reference, blocks.x.batch).unsqueeze(-1))
         if not is_shared:
-            broadcast_reference(transport, reference.flatten(-2), self.rounds_new_reference)
+            _broadcast(transport, reference.flatten(-2), self.rounds_new_reference)
         self.begin(blocks, reference, blocks.zeros() if is_gossip else blocks.zero_residual())
         self.drop_transfers()
 
@@ -225,3 +225,21 @@ def _is_identical(transport: Transport, own: Tensor) -> bool:
         gathered = level.gather(gathered).flatten()
     rows = gathered.view(-1, own.shape[-1])
     return bool((rows == rows[0]).all())
+
+
+def _broadcast(transport: Transport, values: Tensor, is_rounded: bool) -> None:
+    """Overwrite whole blocks of finite values, shape ``batch + (k,)``, with those of worker 0.
+
+    If it ``is_rounded``, worker 0 too takes what it has sent. Zeros stay exact, and later rounds
+    send the rounding error, as they send all else by which the parameters differ from the copy.
+    """
+    blocks = max(1, transport.bucket_bytes // (values.itemsize * codecs.BLOCK))
+    sent = 0
+    for bucket in torch.split(values, blocks * codecs.BLOCK, -1):
+        message = codecs.encode(bucket, "int8") if is_rounded else bucket
+        transport.broadcast(message)
+        sent += message.nbytes
+        if is_rounded:
+            bucket.copy_(codecs.decode(message, "int8"))
+    ranks = math.prod(level.size for level in transport.levels())
+    transport.bytes_sent += sent * (transport.size - 1) // ranks

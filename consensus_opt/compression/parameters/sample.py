@@ -15,10 +15,7 @@ MASKED = 1e4
 class Sample:
     """Some runs of the parameters, each value times its weight; masks count as 0.
 
-    Args:
-        x: The parameters.
-        runs: Where the values lie.
-        weights: In fp32, on the parameters' device. Those beyond the runs are 0, and pad them.
+    ``weights`` are in fp32, on the parameters' device. Those beyond the runs are 0, and pad them.
     """
 
     def __init__(self, x: Buckets, runs: Runs, weights: Tensor) -> None:

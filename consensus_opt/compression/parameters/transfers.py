@@ -7,6 +7,7 @@ has arrived, while it is still compressed. ``one_bit.py`` has the formulas.
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from itertools import zip_longest
 from typing import NamedTuple
 
@@ -33,37 +34,30 @@ class _Phase(NamedTuple):
     is_last: bool
 
 
+@dataclass(eq=False)
 class Transfer(ABC):
     """The message of one round, from its launch until it is applied.
 
     Attributes:
-        operations: Make and apply it.
         part: Which blocks, and in how many steps they are applied.
         message: This worker's ``q``, shape ``batch + (k, BLOCK_BYTES)``.
+        state: The residual e, or in gossip the correction c.
         last: The last operation, which may stay in flight while later rounds begin.
     """
 
-    _received: Tensor
+    transport: Transport
+    operations: Operations
+    part: Part
+    message: Tensor
+    mixing: MixingMatrix | None
+    state: Tensor
 
-    def __init__(
-        self,
-        transport: Transport,
-        operations: Operations,
-        part: Part,
-        message: Tensor,
-        mixing: MixingMatrix | None,
-        state: Tensor,
-    ) -> None:
-        self.operations = operations
-        self.part = part
-        self.message = message
-        self._transport = transport
-        self._mixing = mixing
-        self._state = state
+    def __post_init__(self) -> None:
         self.last: Pending = Done()
-        self._is_started = not operations.rows
-        self._whole = [each.flatten(len(transport.batch)) for each in (message, *self._allocate())]
-        self._shards = _ShardsOfNode(transport, self._whole)
+        self._is_started = not self.operations.rows
+        tensors = self.message, *self._allocate()
+        self._whole = [each.flatten(len(self.transport.batch)) for each in tensors]
+        self._shards = _ShardsOfNode(self.transport, self._whole)
 
     @property
     def is_due(self) -> bool:
@@ -71,7 +65,7 @@ class Transfer(ABC):
         return self.part.steps <= 1
 
     def tensors(self) -> list[Tensor]:
-        return [self._state, *self._whole, *self._shards.own, *self.operations.tensors()]
+        return [self.state, *self._whole, *self._shards.own, *self.operations.tensors()]
 
     @staticmethod
     def start(*transfers: Transfer) -> Iterator[Pending]:
@@ -87,7 +81,7 @@ class Transfer(ABC):
             if not phases[0].is_last:
                 yield pending
                 continue
-            last = new[0]._transport.levels()[-1].leave_running(pending)
+            last = new[0].transport.levels()[-1].leave_running(pending)
             for each in new:
                 each.last = last
 
@@ -125,7 +119,7 @@ class Transfer(ABC):
     def _padded(self, senders: int, rows: int) -> Tensor:
         """Return space for messages of so many rows, each with more rows that align the next."""
         rows = -(-rows // _ALIGNED_ROWS) * _ALIGNED_ROWS
-        return self.message.new_empty(*self._transport.batch, senders, rows, BLOCK_BYTES)
+        return self.message.new_empty(*self.transport.batch, senders, rows, BLOCK_BYTES)
 
     @abstractmethod
     def _allocate(self) -> Sequence[Tensor]:
@@ -148,13 +142,13 @@ class Swap(Transfer):
     """The mean of two workers: each gets the other's message."""
 
     def _receives(self, rank: int) -> Sequence[tuple[int, float]]:
-        return [(1 - rank, 0.5)] if self._transport.size == 2 else []
+        return [(1 - rank, 0.5)] if self.transport.size == 2 else []
 
     def _sends(self, rank: int) -> Sequence[int]:
         return [peer for peer, _ in self._receives(rank)]
 
     def _allocate(self) -> Sequence[Tensor]:
-        transport = self._transport
+        transport = self.transport
         ranks = range(transport.size) if transport.batch else [transport.rank]
         # For each incoming message, its sender and weight at each worker of this process.
         self._peers = list(zip_longest(*map(self._receives, ranks), fillvalue=(0, 0.0)))
@@ -166,7 +160,7 @@ class Swap(Transfer):
         yield _Phase(own, results, is_last=True)
 
     def _post(self, phase: _Phase) -> Pending:
-        across = self._transport.levels()[-1]
+        across = self.transport.levels()[-1]
         own = phase.sent
         incoming = list(zip(self._peers, phase.received, strict=True))
         if across.batch:
@@ -187,19 +181,19 @@ class Swap(Transfer):
 class NeighbourSwap(Swap):
     """Gossip: each worker gets the messages of its neighbours."""
 
-    _mixing: MixingMatrix
+    mixing: MixingMatrix
 
     def _receives(self, rank: int) -> Sequence[tuple[int, float]]:
-        return self._mixing.receives(rank)
+        return self.mixing.receives(rank)
 
     def _sends(self, rank: int) -> Sequence[int]:
-        return self._mixing.sends(rank)
+        return self.mixing.sends(rank)
 
     def apply(self, reference: Tensor, strength: float, gate: Tensor | None) -> None:
         weights = [[weight for _, weight in peers] for peers in self._peers]
         strength *= self.part.pull
         self.operations.apply_gossip(
-            reference, self.message, self._received, weights, self._state, strength, gate
+            reference, self.message, self._received, weights, self.state, strength, gate
         )
 
 
@@ -213,7 +207,7 @@ class ShardedMean(Transfer):
     def _allocate(self) -> Sequence[Tensor]:
         group = self.operations.blocks.group
         rows = self.operations.rows // group
-        self._residual = self._state.new_empty(*self._transport.batch, rows, BLOCK)
+        self._residual = self.state.new_empty(*self.transport.batch, rows, BLOCK)
         padded = self._padded(group, rows)
         self._received = padded.narrow(-2, 0, rows)
         return [padded]
@@ -222,7 +216,7 @@ class ShardedMean(Transfer):
         return [*super().tensors(), self._residual]
 
     def _phases(self, own: Tensor, *results: Tensor) -> Iterator[_Phase]:
-        *inside, across = self._transport.levels()
+        *inside, across = self.transport.levels()
         first = inside[0].rank * across.size if inside else 0
         rows = self._received.shape[-2]
         by_owner = torch.unflatten(self.message, -2, (rows, -1)).transpose(-2, -3)
@@ -233,16 +227,16 @@ class ShardedMean(Transfer):
         owner = slice(None) if across.batch else first + across.rank
         mean = own.new_empty(*across.batch, rows, BLOCK_BYTES)
         gain = self.part.mean_gain
-        self.operations.average(owner, received, self._state, gain, mean, self._residual)
+        self.operations.average(owner, received, self.state, gain, mean, self._residual)
         result = results[0].view(*across.batch, across.size, -1)[..., : rows * BLOCK_BYTES]
         means = mean.view(*across.batch, 1, -1).expand_as(result)
         yield _Phase(means, [result], is_last=True)
 
     def _post(self, phase: _Phase) -> Pending:
-        return all_to_all(self._transport.levels()[-1], phase.sent, *phase.received)
+        return all_to_all(self.transport.levels()[-1], phase.sent, *phase.received)
 
     def apply(self, reference: Tensor, strength: float, gate: Tensor | None) -> None:
-        self.operations.keep(self._residual, self._state)
+        self.operations.keep(self._residual, self.state)
         factors = self._factors(1.0, strength)
         self.operations.apply_mean(reference, self.message, self._received, factors, gate)
 

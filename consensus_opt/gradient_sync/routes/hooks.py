@@ -3,7 +3,6 @@
 The ranks may run different backward passes, so a ``GradientAverager`` negotiates what to average.
 """
 
-from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, cast
 from weakref import WeakKeyDictionary, ref
@@ -21,18 +20,18 @@ from consensus_opt.transports.transport import Transport
 
 
 class _Negotiation:
-    """The means by which all ranks of a job agree on what to average; making it is collective.
-
-    Attributes:
-        keys: One for each optimizer.
-        users: The number of routes that have opened it, and not closed it.
-    """
+    """The means by which all ranks of a job agree on what to average; making it is collective."""
 
     def __init__(self, transport: Transport) -> None:
-        self.requests = _connect_all_ranks(transport)
-        self.keys: Iterator[str]
-        self.coordinator, self.keys = Coordinator.connect(self.requests, spans_workers=True)
-        self.users = 0
+        if isinstance(transport, ReplicaTransport) and transport.world is not None:
+            requests = transport.world.split([range(transport.world.size)])
+            requests.bucket_bytes = transport.gradients.bucket_bytes  # a rank sends only a shard
+        else:
+            assert isinstance(transport, BackendTransport)
+            requests = cast(BackendTransport, transport.duplicate())
+        self.requests = requests
+        self.coordinator, self.keys = Coordinator.connect(requests, spans_workers=True)
+        self.users = 0  # the routes that have opened it, and not closed it
 
 
 _NEGOTIATIONS: WeakKeyDictionary[Transport, _Negotiation] = WeakKeyDictionary()
@@ -123,13 +122,3 @@ class HookRoute(Route):
     def no_sync(self) -> AbstractContextManager[Any]:
         averager = averager_of(self._optimizer())
         return nullcontext() if averager is None else averager.no_sync()
-
-
-def _connect_all_ranks(transport: Transport) -> BackendTransport:
-    """Return a new transport over all ranks of the job; collective."""
-    if isinstance(transport, ReplicaTransport) and transport.world is not None:
-        requests = transport.world.split([range(transport.world.size)])
-        requests.bucket_bytes = transport.gradients.bucket_bytes  # a rank sends only a shard
-        return requests
-    assert isinstance(transport, BackendTransport)
-    return cast(BackendTransport, transport.duplicate())
