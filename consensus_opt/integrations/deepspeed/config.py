@@ -64,14 +64,11 @@ _REFUSED = {
 
 
 def engine_config(config: Mapping[str, Any], workers: int, optimizer: object) -> dict[str, Any]:
-    """Return the configuration of one worker's engine.
+    """Return the configuration of one worker's engine; raise ``ValueError`` if it cannot work.
 
     It has no ``"consensus"`` block, and ``"train_batch_size"`` is divided by the number of workers.
     ``"zero_allow_untested_optimizer"`` is set for the elementwise optimizers of torch.optim. The
     throughput timer does not synchronize the device, which would wait for the round in flight.
-
-    Raises:
-        ValueError: If something is configured that cannot work here; says why, and what to write.
     """
     _refuse(config)
     engine = {key: value for key, value in config.items() if key != BLOCK}
@@ -126,16 +123,23 @@ def replica_size(config: Mapping[str, Any], given: Any, world: int, experts: int
     The default is the ranks of a node with ZeRO on several nodes, and otherwise 1: a single node
     would else be a single worker. A worker has all experts, so its size is a multiple of
     ``experts``, the number of ranks over which they are spread.
-
-    Raises:
-        TypeError: If the size is neither an integer nor "node".
-        ValueError: If it does not divide the number of ranks.
     """
     local = next((int(os.environ[name]) for name in LOCAL_SIZES if name in os.environ), 1)
     sharded = int(at(config, "zero_optimization.stage") or 0) > 0
     default = math.lcm(experts, local if sharded and local < world else 1)
     size = ranks_per_worker(default if given is None else given, world, '"replica_size": {}')
-    _check_experts(experts, size, world)
+    if size % experts:
+        setting = advice(f'"replica_size": {experts}', f"--replica-size {experts}")
+        raise ValueError(
+            f"'replica_size' is {size}, and the experts span {experts} ranks (ep_size), which have "
+            f"to be in one worker; write {setting} or a multiple of it"
+        )
+    if experts == world > 1:
+        warn(
+            f"the model's experts span all {world} ranks (ep_size), so the job is one worker and "
+            "trains as without consensus; for several workers pass a smaller ep_size",
+            stacklevel=5,
+        )
     return size
 
 
@@ -148,21 +152,6 @@ def expert_sizes(model: nn.Module) -> list[int]:
 def expert_ranks(model: nn.Module) -> int:
     """Return the smallest number of ranks that hold all experts of a model."""
     return math.lcm(*expert_sizes(model))
-
-
-def _check_experts(experts: int, size: int, world: int) -> None:
-    if size % experts:
-        setting = advice(f'"replica_size": {experts}', f"--replica-size {experts}")
-        raise ValueError(
-            f"'replica_size' is {size}, and the experts span {experts} ranks (ep_size), which have "
-            f"to be in one worker; write {setting} or a multiple of it"
-        )
-    if experts == world > 1:
-        warn(
-            f"the model's experts span all {world} ranks (ep_size), so the job is one worker and "
-            "trains as without consensus; for several workers pass a smaller ep_size",
-            stacklevel=6,
-        )
 
 
 def check_model(model: Any, mpu: Any, mesh_param: Any) -> None:

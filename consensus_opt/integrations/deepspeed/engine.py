@@ -26,7 +26,6 @@ class Masters:
     """The DeepSpeed engine as ConsensusOptimizer sees it: an optimizer over the master weights.
 
     Attributes:
-        engine: The DeepSpeed engine.
         shards: The transport to the ranks with the other shards of this worker, if it has any.
         applied: Whether the last step changed parameters.
         lr: Learning rate of the current or last update. It is read beforehand, because
@@ -50,6 +49,7 @@ class Masters:
         self.is_stale = False
         self.wants_norm = False
         self._step = engine.step
+        self._is_stage_3 = engine.zero_optimization_stage() == 3
         self._stage_3_group: dict[str, Any] = {}  # persistent: schedulers store values in it
         self.lr = self.current_lr()
         self.around_update: Callable[[], AbstractContextManager[None]] = nullcontext
@@ -59,7 +59,7 @@ class Masters:
     def param_groups(self) -> list[dict[str, Any]]:
         """The optimizer's parameter groups, and one for the masters that stage 3 keeps apart."""
         groups: list[dict[str, Any]] = self.engine.optimizer.param_groups
-        if not self._is_stage_3():
+        if not self._is_stage_3:
             return groups
         masters = list(self.engine.optimizer.fp32_partitioned_groups_flat)
         self._stage_3_group.update(params=masters, lr=groups[0]["lr"])
@@ -109,7 +109,7 @@ class Masters:
         so the next round may overwrite the masters at once.
         """
         optimizer, self.is_stale = self.engine.optimizer, False
-        if self._is_stage_3():
+        if self._is_stage_3:
             optimizer.checkpoint_event_prologue()  # releases gathered parameters
             for sub_group in range(len(optimizer.fp16_groups)):
                 optimizer._reassign_or_swap_out_partitioned_parameters(sub_group)
@@ -150,9 +150,6 @@ class Masters:
     def current_lr(self) -> float:
         return max(float(g.get("lr", 0.0)) for g in self.engine.optimizer.param_groups)
 
-    def _is_stage_3(self) -> bool:
-        return int(self.engine.zero_optimization_stage()) == 3
-
 
 class DeepSpeedEngine(ReducingEngine):
     """The ``Engine`` through which rounds average the master weights of a DeepSpeed engine."""
@@ -166,9 +163,7 @@ class DeepSpeedEngine(ReducingEngine):
     def start_values(self) -> list[Tensor]:
         """Return the masters, and the weights that the model computes with."""
         weights = (getattr(weight, "ds_tensor", weight) for weight in self.weights())
-        masters = super().start_values()
-        known = {id(master) for master in masters}
-        return [*masters, *(weight for weight in weights if id(weight) not in known)]
+        return list(dict.fromkeys([*super().start_values(), *weights]))
 
     def weights(self) -> list[Tensor]:
         return list(self.optimizer.engine.module.parameters())

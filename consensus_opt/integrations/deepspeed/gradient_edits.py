@@ -25,6 +25,10 @@ from consensus_opt.transports import Transport
 
 _BUFFER_BYTES = 1 << 24
 """Gradients are concatenated up to this size, so that a checksum needs few kernel launches."""
+_WARNING = (
+    "The script writes rank-dependent values to ZeRO's gradients, so step() exchanges them again. "
+    "To save that time, write the same values in all workers, for example with a shared seed."
+)
 
 
 class GradientEdits:
@@ -49,7 +53,9 @@ class GradientEdits:
         }
         if self._are_workers_identical(shard):
             return set()
-        self._warn_once()
+        if self._should_warn:
+            self._should_warn = False
+            LOG.warning(_WARNING)
         sizes = {(own.group, own.position): own.size for own in slices.values()}
         for place, gradient in shard.items():
             gradient[sizes.get(place, 0) :].zero_()
@@ -73,15 +79,6 @@ class GradientEdits:
             sums = level.gather(sums.flatten())
         by_shard = sums.view(-1, self._levels[-1].size)
         return bool((by_shard == by_shard[:, :1]).all())
-
-    def _warn_once(self) -> None:
-        if self._should_warn:
-            self._should_warn = False
-            LOG.warning(
-                "The script writes rank-dependent values to ZeRO's gradients, so step() exchanges "
-                "them again. To save that time, write the same values in all workers, for example "
-                "with a shared seed."
-            )
 
 
 def _checksum(gradients: list[Tensor]) -> Tensor:

@@ -85,7 +85,8 @@ class ZeROAverager(HookedAverager):
         self._drives_reduction = self._stage == 1 and not zero.overlap_comm
         self._undo.callback(self._repeats.stop_watching)
         if self._drives_reduction:
-            self._wrap("reduce_gradients", partial(_call_instead, WeakHook(self._reduce_rest)))
+            reduce_rest = WeakHook(self._reduce_rest)
+            self._wrap("reduce_gradients", lambda _original, **_: reduce_rest())
         self._wrap(_EPILOGUE, partial(_call_after, WeakHook(self._after_epilogue)))
         if self._stage < 3 and hasattr(zero, "average_tensor"):
             self._wrap("average_tensor", partial(_reduce_and_record, zero))
@@ -245,7 +246,7 @@ class ZeROAverager(HookedAverager):
 
     def _end_repeats(self) -> None:
         self._repeats.stop_watching()
-        if self._repeats.has_set_aside:
+        if self._repeats.aside:
             with self._on_stream():
                 self._finish_buckets()
                 self._repeats.put_back()
@@ -308,12 +309,9 @@ class ZeROAverager(HookedAverager):
         """
         wants_sum = not getattr(self._zero, "gradient_average", True)
         if wants_sum and is_averaged != self._is_averaged:
+            rescale = Tensor.mul_ if is_averaged else Tensor.div_
             for name in self._slices:
-                gradient = self._slice_in_shard(name)
-                if is_averaged:
-                    gradient.mul_(self._exchange.ranks)
-                else:
-                    gradient.div_(self._exchange.ranks)
+                rescale(self._slice_in_shard(name), self._exchange.ranks)
         self._is_averaged = is_averaged
 
     @contextmanager
@@ -369,10 +367,6 @@ def _reduce_and_record(
     if zero.overlap_comm and zero.reduction_stream is not None:
         tensor.record_stream(zero.reduction_stream)
     return original(tensor, *args, **kwargs)
-
-
-def _call_instead(replacement: Callable[[], None], original: object, **_: Any) -> None:
-    replacement()
 
 
 def _call_after(callback: Callable[[], None], original: Callable[[], None]) -> None:

@@ -131,17 +131,16 @@ def scale_loss(engine: Any) -> None:
     """
     if not engine.fp16_enabled() or engine.zero_optimization():
         return
-    backward = engine.backward
 
-    @functools.wraps(backward)
-    def scaled(loss: Tensor, retain_graph: bool = False, scale_wrt_gas: bool = True) -> Any:
+    def scaled(
+        backward: Any, loss: Any, retain_graph: bool = False, scale_wrt_gas: bool = True
+    ) -> Any:
         parts = engine.gradient_accumulation_steps() if scale_wrt_gas else 1
         scale = engine.optimizer.loss_scale / parts
-        register: Any = loss.register_hook
-        with register(lambda gradient: torch.full_like(gradient, scale)):
+        with loss.register_hook(lambda gradient: torch.full_like(gradient, scale)):
             return backward(loss, retain_graph, scale_wrt_gas)
 
-    engine.backward = scaled
+    wrap(engine, "backward", scaled)
 
 
 def share_writes(engine: Any, consensus: EngineOptimizer) -> None:
@@ -167,56 +166,45 @@ def _wrap(kind: Any) -> None:
         consensus = _BY_GROUP.get(id(block.params[0].ds_process_group))
         caller = origin_of(params).f_globals.get("__name__")
         if consensus is not None and caller != "deepspeed.runtime.engine":  # its exports and loads
-            block._shared = _GatheredBlock(consensus, block.params, modifier_rank)
+            block._share = functools.partial(_share, consensus, block.params, modifier_rank)
             modifier_rank %= consensus.workers.shards.size
         construct(block, block.params, modifier_rank, *more, **kw)
 
     def __enter__(block: Any) -> None:
         enter(block)
-        if hasattr(block, "_shared"):
-            block._shared.begin()
+        if hasattr(block, "_share"):
+            block._before = _checksums(block.params)
 
     def __exit__(block: Any, *error: Any) -> Any:
-        if hasattr(block, "_shared"):
-            block._shared.end()
+        if hasattr(block, "_share"):
+            block._share(block._before)
         return leave(block, *error)
 
     kind.__init__, kind.__enter__, kind.__exit__ = __init__, __enter__, __exit__
 
 
-class _GatheredBlock:
-    """One ``with GatheredParameters`` block, whose modifier is a global rank."""
+def _share(consensus: EngineOptimizer, params: list[Tensor], modifier: int, before: Tensor) -> None:
+    """Broadcast what only the worker of this global rank has written; collective over all ranks."""
+    written = (_checksums(params) != before).int()
+    if consensus.workers.context.join is not None:  # ranks without data do not come here
+        if written.any():
+            raise RuntimeError(
+                "inside join(), what is written in GatheredParameters would stay in one "
+                "worker; write it before or after the block of join()"
+            )
+        return
+    is_other = consensus.transport.rank != modifier // consensus.workers.shards.size
+    flags = written.new_tensor([is_other and written.any(), consensus.loaded_weights.is_noted])
+    counts = torch.cat([flags, written * (dist.get_rank() == modifier)])
+    dist.all_reduce(counts)
+    others_wrote, has_loaded, *changed = counts.tolist()
+    if has_loaded:
+        consensus.loaded_weights.note()
+    for parameter, is_changed in zip(params, changed, strict=True):
+        if is_changed and not others_wrote:
+            dist.broadcast(parameter.data.view(-1).view(torch.uint8), modifier)
 
-    def __init__(self, consensus: EngineOptimizer, parameters: list[Tensor], modifier: int) -> None:
-        self._consensus = consensus
-        self._parameters = parameters
-        self._modifier = modifier
 
-    def begin(self) -> None:
-        self._before = self._checksums()
-
-    def end(self) -> None:
-        """Broadcast what only the modifier's worker has written; collective over all ranks."""
-        consensus = self._consensus
-        written = (self._checksums() != self._before).int()
-        if consensus.workers.context.join is not None:  # ranks without data do not come here
-            if written.any():
-                raise RuntimeError(
-                    "inside join(), what is written in GatheredParameters would stay in one "
-                    "worker; write it before or after the block of join()"
-                )
-            return
-        is_other = consensus.transport.rank != self._modifier // consensus.workers.shards.size
-        flags = written.new_tensor([is_other and written.any(), consensus.loaded_weights.is_noted])
-        counts = torch.cat([flags, written * (dist.get_rank() == self._modifier)])
-        dist.all_reduce(counts)
-        others_wrote, has_loaded, *changed = counts.tolist()
-        if has_loaded:
-            consensus.loaded_weights.note()
-        for parameter, is_changed in zip(self._parameters, changed, strict=True):
-            if is_changed and not others_wrote:
-                dist.broadcast(parameter.data.view(-1).view(torch.uint8), self._modifier)
-
-    def _checksums(self) -> Tensor:
-        """The version shows a write of equal values, and the checksum one through ``.data``."""
-        return torch.stack([checksum(p.detach()) + p._version for p in self._parameters])
+def _checksums(params: list[Tensor]) -> Tensor:
+    """The version shows a write of equal values, and the checksum one through ``.data``."""
+    return torch.stack([checksum(p.detach()) + p._version for p in params])

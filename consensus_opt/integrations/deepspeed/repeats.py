@@ -5,12 +5,12 @@ them share therefore gets several gradients, and no rank knows in advance which 
 """
 
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.utils.hooks import RemovableHandle
 
 from consensus_opt.backends.gradients.autograd import after_node
 
@@ -21,20 +21,19 @@ class RepeatedGradients:
     def __init__(self, zero: Any) -> None:
         self._zero = zero
         self._accumulators: dict[Tensor, Any] = {}  # autograd reuses one only while it lives
-        self._handles: list[RemovableHandle] = []
+        self._hooks = ExitStack()
         self._late: dict[Tensor, Tensor | None] = {}  # by parameter
-        self._earlier: dict[Tensor, Tensor] = {}  # by partition
+        self.aside: dict[Tensor, Tensor] = {}  # by partition
 
     def watch(self, parameter: Tensor, callback: Callable[[], None]) -> None:
         """Call back before each further gradient is accumulated; call it in a parameter's hook."""
         accumulator: Any = torch._C._current_autograd_node()
         if accumulator is not None and parameter not in self._accumulators:
             self._accumulators[parameter] = accumulator
-            self._handles.append(accumulator.register_prehook(lambda _: callback()))
+            self._hooks.enter_context(accumulator.register_prehook(lambda _: callback()))
 
     def stop_watching(self) -> None:
-        while self._handles:
-            self._handles.pop().remove()
+        self._hooks.close()
         self._accumulators.clear()
 
     # ------------------------------------------------------------------ stage 1
@@ -69,19 +68,14 @@ class RepeatedGradients:
 
     # ------------------------------------------------------------------ stage 3
 
-    @property
-    def has_set_aside(self) -> bool:
-        return bool(self._earlier)
-
     @torch.no_grad()
     def set_aside(self, partition: Tensor) -> None:
         """Take a reduced gradient out of its partition, which ZeRO may overwrite with the next."""
-        self._earlier[partition] = partition + self._earlier.get(partition, 0)
+        self.aside[partition] = partition + self.aside.get(partition, 0)
         partition.zero_()
 
     @torch.no_grad()
     def put_back(self) -> None:
-        """Add what was set aside to its partitions."""
-        for partition, earlier in self._earlier.items():
+        for partition, earlier in self.aside.items():
             partition.add_(earlier)
-        self._earlier.clear()
+        self.aside.clear()

@@ -3,8 +3,7 @@
 import functools
 import os
 import weakref
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
@@ -44,19 +43,18 @@ class Replica:
         peers = dist.get_process_group_ranks(across)
         self._across = process_groups.make(peers, backend="gloo")[0] if on_host else across
         self._expert_groups: dict[str, dict[str, Any]] = {name: {} for name in _EXPERT_GROUPS}
+        alone = self._group if size == 1 else process_groups.make([dist.get_rank()])[0]
         answers = {
             "data_parallel_group": self._group,
             "data_parallel_group_ranks": dist.get_process_group_ranks(self._group),
             "data_parallel_rank": dist.get_rank(self._group),
             "data_parallel_world_size": size,
-            "model_parallel_group": self._group
-            if size == 1
-            else process_groups.make([dist.get_rank()])[0],
+            "model_parallel_group": alone,
             "model_parallel_rank": 0,
             "model_parallel_world_size": 1,
             "slice_parallel_world_size": 1,  # for universal checkpoints
         }
-        for group in {self._group, across, self._across, answers["model_parallel_group"]}:
+        for group in {self._group, across, self._across, alone}:
             weakref.finalize(self, process_groups.release, group, os.getpid()).atexit = False
         for name, answer in answers.items():  # the methods that DeepSpeed calls on an mpu
             setattr(self, f"get_{name}", functools.partial(lambda each: each, answer))
@@ -74,11 +72,9 @@ class Replica:
         inside = TorchTransport(self._group, timeout)
         return (across, inside) if sharded else (HierarchicalTransport(inside, across), None)
 
-    @contextmanager
-    def activated(self) -> Iterator[None]:
-        """Be DeepSpeed's global ``mpu`` inside the block."""
-        with patched(groups, mpu=self, **self._expert_groups):
-            yield
+    def activated(self) -> Any:
+        """Return a context or decorator in which this is DeepSpeed's global ``mpu``."""
+        return patched(groups, mpu=self, **self._expert_groups)
 
     def activate_in(self, engine: Any, *names: str) -> None:
         """Be the global ``mpu`` whenever one of these methods runs, if the engine has it."""

@@ -84,9 +84,7 @@ class LoadedWeights(Loads):
 class WrittenWeights:
     """Finds direct writes, as through ``.data``: weights that are not the rounded masters.
 
-    Args:
-        optimizer: The engine's optimizer; a plain one has no masters, and nothing is found.
-        masters: Returns the master weights of this rank.
+    If the engine has a plain optimizer, there are no masters, and nothing is found.
     """
 
     def __init__(self, optimizer: Any, masters: Callable[[], list[Tensor]]) -> None:

@@ -4,10 +4,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from consensus_opt.methods import Method
-from consensus_opt.methods.description.calls import RECIPES
+from consensus_opt.methods.description.calls import RECIPES as RECIPES
 from consensus_opt.methods.description.reading import read_method
-
-__all__ = ["RECIPES", "method_from_json"]
 
 MethodLike = str | dict[str, Any] | Method
 

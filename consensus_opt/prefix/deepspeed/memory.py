@@ -34,19 +34,17 @@ class Memory(NamedTuple):
     host: float
 
     def fits(self, room: Memory) -> bool:
-        """Return whether neither part is larger than the room for it."""
         return self.gpu <= room.gpu and self.host <= room.host
 
 
 @dataclass(frozen=True)
 class TrainingState:
-    """The size of an engine's state before ZeRO shards it.
+    """The size of an engine's state in bytes, before ZeRO shards it.
 
     Attributes:
         stage: ZeRO's stage, from 1 to 3.
-        weights: The bytes of all weights, including the frozen ones.
-        gradients: The bytes of the gradients.
-        masters: The bytes of the trained weights in fp32.
+        weights: All weights, including the frozen ones.
+        masters: The trained weights in fp32.
         moments: The size of the optimizer's state, in multiples of ``masters``.
         is_offloaded: Whether the optimizer is in main memory, and the method's buffers with it.
     """

@@ -6,12 +6,13 @@ weights. At ZeRO stages 1 and 2 that is a collective call of a worker's ranks.
 """
 
 from collections.abc import Callable
-from functools import cache, partial
+from functools import cache
 from typing import Any
 from weakref import ref
 
 import torch
 from torch import Tensor
+lazy from deepspeed import zero
 
 from consensus_opt.patching import patched, wrap
 from consensus_opt.prefix.guarantees.script import ScriptHooks
@@ -85,15 +86,10 @@ def _masters_that_are_weights(zero: Any) -> list[Tensor]:
 def supervise_engine(engine: Any, script: ScriptHooks) -> None:
     """Tell the script's hooks of the engine's backward pass, its saves and its gathers."""
     wrap(engine, "backward", script.backward)
-    wrap(engine, "save_checkpoint", partial(_save, script))
+    # A checkpoint holds all workers, so that the job resumes exactly.
+    engine.save_checkpoint = script.own_weights()(engine.save_checkpoint)
     if engine.zero_optimization_stage() == 3:
         _follow_gathers(script)
-
-
-def _save(script: ScriptHooks, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """A checkpoint holds all workers, so that the job resumes exactly."""
-    with script.own_weights():
-        return original(*args, **kwargs)
 
 
 def register_load_hook(engine: Any, script: ScriptHooks, hook: Callable[[], None]) -> None:
@@ -111,7 +107,6 @@ def register_load_hook(engine: Any, script: ScriptHooks, hook: Callable[[], None
 @cache
 def _follow_gathers(script: ScriptHooks) -> None:
     """At stage 3, a script reads and exports its weights inside of ``GatheredParameters``."""
-    from deepspeed import zero
 
     def enter(original: Callable[[Any], Any], block: Any) -> Any:
         if block.enabled:

@@ -49,11 +49,7 @@ _ADVICE = (
 class Watchdog:
     """Watches the thread that creates it, for as long as it lives.
 
-    Args:
-        collectives: The script's own calls.
-        store: In it the ranks meet. Without one, nothing is watched.
-        rank: This rank of the job.
-        size: The number of ranks.
+    The job's ranks meet in the store. Without one, nothing is watched.
     """
 
     def __init__(self, collectives: ScriptCollectives, store: Any, rank: int, size: int) -> None:
@@ -109,7 +105,9 @@ class Watchdog:
         training = frames.pop(self._training_thread, None)
         rounds = [thread for thread, frame in frames.items() if _is_in_round(frame)]
         found = [AWAITED.get(thread) for thread in rounds]
-        if self._training_thread in AWAITED or not _waits_for_round(training):
+        settle = pipeline.Pipeline.settle.__code__
+        waits_for_round = any(each.f_code is settle for each in _stack(training))
+        if self._training_thread in AWAITED or not waits_for_round:
             own = AWAITED.get(self._training_thread) or recorder.awaited(training)
             found.insert(0, own)
         known = [each for each in found if each is not None]
@@ -144,10 +142,6 @@ def _stack(frame: FrameType | None) -> list[FrameType]:
 
 def _is_in_round(frame: FrameType) -> bool:
     return any(each.f_code.co_filename == pipeline.__file__ for each in _stack(frame))
-
-
-def _waits_for_round(frame: FrameType | None) -> bool:
-    return any(each.f_code is pipeline.Pipeline.settle.__code__ for each in _stack(frame))
 
 
 def _place(frame: FrameType | None) -> str:

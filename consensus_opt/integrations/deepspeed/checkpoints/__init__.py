@@ -1,4 +1,4 @@
-"""The checkpoints of DeepSpeed engines that are workers: saving, loading, and their mean model.
+"""Saves and loads the checkpoints of DeepSpeed engines that are workers.
 
 Workers differ between rounds, so each engine saves its own files. ``layout.py`` says where, and
 ``saves.py`` tells them from those of another save.
@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
+lazy from deepspeed.runtime import engine as runtime
 
 from consensus_opt.advice import advice
 from consensus_opt.checkpoint.files import read, replacing
@@ -31,7 +31,6 @@ from consensus_opt.integrations.deepspeed.checkpoints.failures import (
     on_all_ranks,
     writing,
 )
-from consensus_opt.integrations.deepspeed.checkpoints.saved_mean import mean_of_workers
 from consensus_opt.integrations.deepspeed.checkpoints.saves import WorkerFiles
 from consensus_opt.integrations.deepspeed.library import all_gather
 from consensus_opt.integrations.deepspeed.optimizer import EngineOptimizer
@@ -63,7 +62,6 @@ class _Checkpoints:
         self._save, self._load = engine.save_checkpoint, engine.load_checkpoint
         self._worker = consensus.transport.rank
         self._rank = engine.mpu.get_data_parallel_rank()
-        self._leads_other_worker = self._worker > 0 and self._rank == 0
         self._leads_node = engine.local_rank <= 0 or dist.get_rank() == 0
 
     def save(
@@ -127,7 +125,7 @@ class _Checkpoints:
                 with replacing(root / "latest") as file:
                     file.write(tag.encode())
             deepspeed_folders.remove_links(root, tag, is_latest, layout.saved_files)
-        if self._consensus.method.keeps_workers_identical and self._leads_other_worker:
+        if self._consensus.method.keeps_workers_identical and self._worker > 0 and self._rank == 0:
             identical_files.link_to_worker_0(root / tag, self._worker)
 
     def load(self, load_dir: str | Path, tag: Any = None, *args: Any, **kwargs: Any) -> Any:
@@ -186,8 +184,6 @@ class _Checkpoints:
     def _load_files(
         self, files: WorkerFiles | None, load_dir: str | Path, tag: Any, given: Any
     ) -> Any:
-        from deepspeed.runtime import engine as module
-
         if files is not None:
             is_inside = files.folder.is_relative_to(load_dir)
             tag = str(files.folder.relative_to(load_dir) if is_inside else files.folder)
@@ -195,9 +191,9 @@ class _Checkpoints:
         with layout.without_prefixes(folder, files.unused if files else ()) as plain:
             tag = tag if plain == folder else str(plain)
             # For the weights alone, stage 3 of DeepSpeed 0.19 would read the tag in "latest".
-            export = getattr(module, "get_fp32_state_dict_from_zero_checkpoint", None)
+            export = getattr(runtime, "get_fp32_state_dict_from_zero_checkpoint", None)
             of_tag = export and functools.partial(export, tag=tag)
-            with patched(module, get_fp32_state_dict_from_zero_checkpoint=of_tag):
+            with patched(runtime, get_fp32_state_dict_from_zero_checkpoint=of_tag):
                 path, client_state = self._load(str(load_dir), tag, **given)
             return os.readlink(path) if path and plain != folder else path, client_state
 
@@ -268,25 +264,9 @@ class _Checkpoints:
     def _start_from_universal(self) -> None:
         """Continue from a user's own conversion; a round that is overdue follows the next step."""
         self._set_clock()
-        if self._consensus.method.keeps_workers_identical:
-            return
-        warn(
-            "a universal checkpoint holds one model, from which all workers start; of a run with "
-            "consensus it is worker 0's" + advice(_FOR_THE_MEAN),
-            stacklevel=4,
-        )
-
-
-def mean_state_dict(checkpoint_dir: str | Path, tag: str | None = None) -> dict[str, Tensor]:
-    """Return the mean of all workers' weights in ``checkpoint_dir``, by default of the latest tag.
-
-    It runs in one process, needs the memory of two models in fp32, and refuses a model with
-    experts. Like DeepSpeed's own tools it unpickles the files, so you have to trust them.
-    """
-    root = Path(checkpoint_dir)
-    tag = layout.latest(root) if tag is None else str(tag)
-    if tag is None:
-        raise FileNotFoundError(
-            f"there is no {root / 'latest'}; pass the folder that save_checkpoint() got, and tag="
-        )
-    return mean_of_workers(saves.of_all_workers(layout.worker_folders(root, tag)))
+        if not self._consensus.method.keeps_workers_identical:
+            warn(
+                "a universal checkpoint holds one model, from which all workers start; of a run "
+                "with consensus it is worker 0's" + advice(_FOR_THE_MEAN),
+                stacklevel=4,
+            )

@@ -20,6 +20,9 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
+lazy from deepspeed.runtime.fp16 import loss_scaler
+lazy from deepspeed.runtime.zero.config import ZeroStageEnum
+lazy from deepspeed.utils.tensor_fragment import fragment_address
 
 from consensus_opt.advice import advice
 from consensus_opt.checkpoint import drafts
@@ -47,13 +50,7 @@ _CHUNK_BYTES = 2**26
 
 
 class Saved(NamedTuple):
-    """A ZeRO checkpoint.
-
-    Attributes:
-        folders: The folder of each worker.
-        shards: The number of ranks over which a worker was sharded.
-        names: The keys of the model's state dict.
-    """
+    """A ZeRO checkpoint: each worker's folder, its number of shards, and the model's keys."""
 
     folders: list[Path]
     shards: int
@@ -75,9 +72,8 @@ def loads_optimizer(options: dict[str, Any]) -> bool:
 
 def find_other_sharding(engine: Any, root: Path, tag: Any, options: dict[str, Any]) -> Saved | None:
     """Return the checkpoint if it has to be converted for ``load_checkpoint(**options)``."""
-    if tag is None or not engine.zero_optimization() or engine.load_universal_checkpoint():
-        return None
-    if not loads_optimizer(options):
+    loads_shards = engine.zero_optimization() and loads_optimizer(options)
+    if tag is None or not loads_shards or engine.load_universal_checkpoint():
         return None
     folders = layout.worker_folders(root, str(tag))
     model = saves.first_model(folders)
@@ -242,10 +238,6 @@ def _broadcast_file(
 
 def _check_fetched(file: Path) -> None:
     """Raise if another node's file holds more than plain types and DeepSpeed's own classes."""
-    from deepspeed.runtime.fp16 import loss_scaler
-    from deepspeed.runtime.zero.config import ZeroStageEnum
-    from deepspeed.utils.tensor_fragment import fragment_address
-
     scalers = [kind for name, kind in getmembers(loss_scaler, isclass) if "LossScale" in name]
     with file.open("rb") as fetched, allowing_numpy():
         plain_values.read(fetched, ZeroStageEnum, fragment_address, *scalers, device="meta")

@@ -31,7 +31,6 @@ class WorkerFiles(NamedTuple):
     """The files in a worker's folder.
 
     Attributes:
-        folder: The folder.
         mark: The mark of its model.
         unused: Files of other saves that the model's save does not need.
         foreign: Files of other saves in the place of files that it needs.

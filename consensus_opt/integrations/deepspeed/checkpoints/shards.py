@@ -21,8 +21,6 @@ class Part(NamedTuple):
     """The values of one flattened parameter that lie in a rank's slice.
 
     Attributes:
-        name: The name of the parameter.
-        masters: Their master weights.
         moments: The optimizer's tensors that have a value for each weight.
         scalars: The rest of the optimizer's state, such as its step.
     """
