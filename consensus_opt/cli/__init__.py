@@ -1,5 +1,3 @@
 """The command ``consensus-opt``; no training run imports it."""
 
-from consensus_opt.cli.main import main
-
-__all__ = ["main"]
+from consensus_opt.cli.main import main as main

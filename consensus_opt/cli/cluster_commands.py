@@ -11,6 +11,7 @@ from consensus_opt.cli.link import PAUSE, Link
 from consensus_opt.optimizer.choices import Choices
 from consensus_opt.patching import patched
 from consensus_opt.verify import meeting
+lazy from consensus_opt.verify import job, rows, table
 
 _ENGINES = click.Choice(list(BASELINES))
 _MAX_NODES = 16_384
@@ -121,8 +122,6 @@ def verify(engine: str | None, only: tuple[str, ...], timeout: float) -> int:
 
     The exit status is 1 if a row fails or hangs on any rank.
     """  # noqa: D301
-    from consensus_opt.verify import job, rows, table
-
     selected = rows.select(only)
     # Some rows give each rank other targets on purpose, and compare streaming with its reference.
     with patched(Choices, falls_back=False), job.connect(engine, timeout) as connected:

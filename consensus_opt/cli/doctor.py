@@ -64,7 +64,6 @@ class Status(NamedTuple):
     details: str
 
     def describe(self) -> str:
-        """Return its line of the command's output."""
         return f"{self.package:<11} {self.state:<8} {self.details}"
 
 

@@ -48,7 +48,6 @@ class Link(NamedTuple):
     slow_start: float = 0.0
 
     def describe(self) -> str:
-        """Return the figures in a few lines."""
         total, flow = (scaled(8 * rate, "bit/s") for rate in (self.bandwidth, self.flow))
         lines = [f"Between nodes: {total} each way, latency {scaled(self.latency, 's')}."]
         if self.flows > 1:

@@ -12,6 +12,7 @@ from consensus_opt.cli import doctor, units
 from consensus_opt.cli.cluster_commands import show_check, show_plan, verify
 from consensus_opt.cli.report.command import show_report
 from consensus_opt.prefix.command import run
+lazy from consensus_opt.elastic import secret, store
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -56,7 +57,6 @@ def serve_store(address: str, nodes: int, silence: float) -> None:
     It listens on ADDRESS alone, 127.0.0.1:29511 if none is given. It admits only nodes with the
     secret in CONSENSUS_OPT_SECRET, or else in ~/.config/consensus-opt/secret, which it creates.
     """
-    from consensus_opt.elastic import secret, store
 
     def announce(bound: store.Address) -> None:
         click.echo(

@@ -20,6 +20,10 @@ from consensus_opt.transports import Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.verify.job import VerifyJob
 from consensus_opt.verify.model import LOSS_SCALE, PASSES, Model, Task
+lazy from consensus_opt.backends.horovod_gloo import connect as over_horovod
+lazy from consensus_opt.backends.mpi.transport import MPITransport
+lazy from consensus_opt.integrations import fsdp
+lazy from consensus_opt.integrations import horovod as hvd
 
 _BUCKET_BYTES = 128 << 10
 """This gives the small model as many buckets as a large one has."""
@@ -72,8 +76,6 @@ def hook(job: VerifyJob, task: Task) -> Trained:
 
 def fsdp2(job: VerifyJob, task: Task) -> Trained:
     """Train with each layer sharded over the ranks of a worker."""
-    from consensus_opt.integrations import fsdp
-
     if "mesh" not in job.connections:
         job.connections["mesh"] = init_device_mesh(
             job.device.type, (job.workers, job.replica_size), mesh_dim_names=("replica", "shard")
@@ -99,7 +101,6 @@ def _rows_of_rank(job: VerifyJob, shape: tuple[int, ...]) -> Shard:
 
 def mpi(job: VerifyJob, task: Task) -> Trained:
     """Train with a ``ConsensusOptimizer`` over MPI."""
-    from consensus_opt.backends.mpi.transport import MPITransport
 
     def connect() -> Transport:
         return group_into_workers(MPITransport(timeout=job.timeout), job.replica_size, local_rank())
@@ -114,12 +115,9 @@ def mpi(job: VerifyJob, task: Task) -> Trained:
 
 def horovod(job: VerifyJob, task: Task) -> Trained:
     """Train with our ``DistributedOptimizer``, over the transport that it takes by default."""
-    from consensus_opt.backends.horovod_gloo import connect
-    from consensus_opt.integrations import horovod as hvd
-
     name = "gloo" if task.method.keeps_workers_identical else None
     transport = _shared(
-        job, f"horovod {name}", lambda: connect(None, job.timeout, job.replica_size, name)
+        job, f"horovod {name}", lambda: over_horovod(None, job.timeout, job.replica_size, name)
     )
     model = Model(task, job)
     optimizer = hvd.DistributedOptimizer(

@@ -44,7 +44,6 @@ class VerifyJob:
     """One rank's view of the job.
 
     Attributes:
-        device: Where this rank trains.
         timeout: Seconds after which a training counts as hanging.
         engine: The value of ``--engine``, if it was given.
         world: A transport over all ranks, for the comparisons.
@@ -53,7 +52,6 @@ class VerifyJob:
         connections: The transports and meshes that trainings share, because each communicator of
             NCCL costs time and memory.
         hosts: The name of each rank's host.
-        roll_call: Finds the ranks that have died or hang.
     """
 
     device: torch.device
@@ -68,17 +66,14 @@ class VerifyJob:
 
     @property
     def rank(self) -> int:
-        """The number of this rank."""
         return self.world.rank
 
     @property
     def worker(self) -> int:
-        """The number of this rank's worker."""
         return self.rank // self.replica_size
 
     @property
     def workers(self) -> int:
-        """The number of workers."""
         return self.world.size // self.replica_size
 
     def why_not(self, engine: str) -> str:

@@ -39,10 +39,8 @@ class Task:
     """What to train.
 
     Attributes:
-        method: The method between the workers.
         dtype: That of the weights and of their gradients.
         shapes: The shape of each layer's weight.
-        steps: The number of optimizer steps.
         replica_size: The number of ranks in a worker.
         inner: Creates the inner optimizer. By default it subtracts the gradient.
         overflows: The steps, counted from 0, in which the last rank's gradients are not finite.
@@ -61,7 +59,6 @@ class Task:
 
     @property
     def sizes(self) -> list[int]:
-        """The number of values in each layer."""
         return [math.prod(shape) for shape in self.shapes]
 
     def gradients(self, layer: int, workers: int) -> Tensor:

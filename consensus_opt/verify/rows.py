@@ -33,6 +33,8 @@ from consensus_opt.verify.engines import Trainer
 from consensus_opt.verify.job import VerifyJob
 from consensus_opt.verify.local_steps import CONTROLLED, DPPF, GOSSIP, STREAMING
 from consensus_opt.verify.table import Check, Row
+lazy from consensus_opt.backends.horovod import hvd
+lazy from consensus_opt.backends.mpi.runtime import MPI
 
 _FP32 = torch.float32
 _BF16 = torch.bfloat16
@@ -105,14 +107,11 @@ def _between_ranks() -> Iterator[Row]:
     yield from _of_backend("Horovod", engines.horovod, needs_horovod)
 
     # These come last, because their patches stay.
+    without_method = unedited.train_without_method
     for name, plain, needs in (
-        ("DDP", partial(unedited.train_without_method, kind=scripts.Script), needs_torch),
+        ("DDP", partial(without_method, kind=scripts.Script), needs_torch),
         ("DeepSpeed", partial(zero.train, stage=2, is_unedited=True), needs_deepspeed),
-        (
-            "Horovod",
-            partial(unedited.train_without_method, kind=scripts.HorovodScript),
-            needs_horovod,
-        ),
+        ("Horovod", partial(without_method, kind=scripts.HorovodScript), needs_horovod),
     ):
         check = partial(gradients.check, train=plain, dtype=_FP32)
         yield Row(f"consensus-opt run: {name}", {"fp32": check}, [*needs, _is_under_run])
@@ -240,14 +239,10 @@ def _is_under_run(_: VerifyJob) -> str:
 
 
 def _start_mpi(job: VerifyJob) -> str:
-    from consensus_opt.backends.mpi.runtime import MPI
-
     return _is_of_another_mpi("mpi4py", MPI.COMM_WORLD.size, job)
 
 
 def _start_horovod(job: VerifyJob) -> str:
-    from consensus_opt.backends.horovod import hvd
-
     hvd.init()
     return _is_of_another_mpi("Horovod", hvd.size(), job)
 

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.distributed.checkpoint import state_dict as dcp
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+lazy import horovod.torch as hvd
 
 from consensus_opt.backends.stores import machine
 from consensus_opt.integrations.deepspeed import consensus_of, library
@@ -85,7 +86,6 @@ class Script:
         return engines.in_ddp(self.model)
 
     def backward(self, step: int) -> None:
-        """Compute the gradients of a step."""
         engines.accumulate(self.module, self.optimizer, self._scaler, step)
 
     def update(self) -> None:
@@ -94,7 +94,6 @@ class Script:
         self._scaler.update()
 
     def loss_scale(self) -> float:
-        """Return the current one."""
         return self._scaler.get_scale()
 
     def evaluate(self, step: int) -> list[Tensor]:
@@ -117,7 +116,6 @@ class Script:
         return from_rank_0(self._job, [each.state_dict() for each in self._saved()])
 
     def load(self, checkpoint: Any) -> None:
-        """Resume from the result of ``save``."""
         for each, state in zip(self._saved(), checkpoint, strict=True):
             each.load_state_dict(state)
 
@@ -166,10 +164,7 @@ class HorovodScript(Script):
     broadcasts_buffers = False
 
     def __init__(self, job: VerifyJob, task: Task) -> None:
-        import horovod.torch as hvd
-
         super().__init__(job, task)
-        self._hvd = hvd
         named = self.model.named_parameters()
         self.optimizer = hvd.DistributedOptimizer(
             self.inner, named, backward_passes_per_step=PASSES
@@ -187,8 +182,8 @@ class HorovodScript(Script):
     def load(self, checkpoint: Any) -> None:
         if self._job.rank == 0:
             super().load(checkpoint)
-        self._hvd.broadcast_parameters(self.model.state_dict(), root_rank=0)
-        self._hvd.broadcast_optimizer_state(self.optimizer, root_rank=0)
+        hvd.broadcast_parameters(self.model.state_dict(), root_rank=0)
+        hvd.broadcast_optimizer_state(self.optimizer, root_rank=0)
         self._scaler.load_state_dict(checkpoint[-1])
 
 

@@ -36,7 +36,6 @@ class Row(NamedTuple):
     """A line of the table.
 
     Attributes:
-        name: What it covers.
         checks: Its trainings, by name.
         needs: Each of these prepares something, or returns the reason why the row cannot run.
         compiles: Whether its checks compile kernels on a GPU.

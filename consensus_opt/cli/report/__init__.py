@@ -1,5 +1,5 @@
 """``consensus-opt report``: the records of a run as a few sentences and a picture.
 
-``files`` reads them and ``run`` joins them. ``distance``, ``traffic`` and ``waiting`` say what they
-show, ``text`` lays that out, and ``picture`` draws it.
+``files`` reads them and ``run`` joins them. ``text`` says what they show, with the analysis in
+``waiting``, and ``picture`` draws it.
 """

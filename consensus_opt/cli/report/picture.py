@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter, MaxNLocator, PercentFormatter, StrMethodFormatter
 from numpy.typing import NDArray
 
-from consensus_opt.cli.report import text, traffic, waiting
+from consensus_opt.cli.report import text, waiting
 from consensus_opt.cli.report.files import Column, Table
 from consensus_opt.cli.report.run import Run, steps_of
 
@@ -106,7 +106,7 @@ def _bytes(axes: Axes, run: Run) -> None:
     if (ddp > 0).any():
         axes.plot(pooled.steps, ddp, "--", color=_REFERENCE, label="DDP", **pooled.style)
     axes.plot(pooled.steps, sent, color=_OURS, label="this run", **pooled.style)
-    axes.set_title(f"Bytes sent per step, by {traffic.sender(run)}", loc="left")
+    axes.set_title(f"Bytes sent per step, by {text.sender(run)}", loc="left")
     if ((sent > 0) & (ddp > 10 * sent)).any():
         axes.set_yscale("log")
         low, high = np.log10([sent[sent > 0].min(), np.nanmax([sent, ddp])])

@@ -52,8 +52,7 @@ class Run:
     @property
     def changes(self) -> Table:
         """The rounds with another number of workers than the one before."""
-        changes: Table = self.rounds[1:][np.abs(np.diff(self.rounds["workers"])) > 0]
-        return changes
+        return self.rounds[1:][np.abs(np.diff(self.rounds["workers"])) > 0]
 
     @property
     def method_changes(self) -> Table:
@@ -61,8 +60,7 @@ class Run:
         marked = self.rounds[self.rounds["new_method"] != ""]
         earlier = np.concatenate([[""], marked["new_method"][:-1]])[: len(marked)]
         is_new = (marked["new_method"] != earlier) & (marked["round"] > self.rounds["round"][0])
-        changes: Table = marked[is_new]
-        return changes
+        return marked[is_new]
 
     def since_last_change(self) -> Run:
         """Return the part of the run since its method or its number of workers last changed."""
@@ -140,8 +138,7 @@ def _processes(files: Sequence[File]) -> Iterator[_Process]:
 def _latest(table: Table) -> Table:
     """Drop the rounds that a later record repeats or goes back behind."""
     lowest_after = np.minimum.accumulate(np.append(table["round"][1:], np.inf)[::-1])[::-1]
-    kept: Table = table[table["round"] < lowest_after]
-    return kept
+    return table[table["round"] < lowest_after]
 
 
 def _launches(processes: list[_Process]) -> list[list[_Process]]:
@@ -250,5 +247,4 @@ def _each_round_once(tables: list[Table]) -> Table:
     joined = tables[0]
     for table in tables[1:]:
         joined = np.concatenate([joined, table[~np.isin(table["round"], joined["round"])]])
-    ordered: Table = joined[np.argsort(joined["round"])]
-    return ordered
+    return joined[np.argsort(joined["round"])]

@@ -2,15 +2,17 @@
 
 import re
 from collections.abc import Iterator
+from statistics import mode
 from textwrap import fill
 from typing import Any
 
 import numpy as np
 
-from consensus_opt.cli.report import distance, traffic, waiting
-from consensus_opt.cli.report.run import Run
-from consensus_opt.cli.report.words import listed
+from consensus_opt.cli.report import waiting
+from consensus_opt.cli.report.run import Run, steps_of
+from consensus_opt.cli.report.words import Finding, listed, percent
 from consensus_opt.cli.units import scaled
+from consensus_opt.rounds.monitoring.summary import advice_on_distance, measurement
 from consensus_opt.rounds.monitoring.wording import counted
 
 _WIDTH, _INDENT = 88, 11
@@ -30,7 +32,7 @@ def title(run: Run) -> str:
 def report(run: Run, notes: list[str]) -> str:
     """Return the whole text; ``notes`` are those about the files."""
     latest = run.since_last_change()
-    found = [distance.finding(latest), traffic.finding(run), *waiting.findings(latest)]
+    found = [_distance(latest), traffic(run), *waiting.findings(latest)]
     advice = [each.advice for each in found if each.advice]
     decisions = [("Decision", str(line)) for line in run.rounds["decision"] if line]
     notes = [*_changes(run), *notes, *run.notes]
@@ -74,3 +76,42 @@ def _changes(run: Run) -> Iterator[str]:
         yield f"The number of workers changed {listed(each)}. Each change renumbers the ranks."
     if len(methods) or len(workers):
         yield "The bytes below are those of the whole run, and all else is since the last change."
+
+
+def _distance(run: Run) -> Finding:
+    """Say what was measured last, and judge the distance as the log's summary does."""
+    rounds = run.rounds
+    figures = {}
+    for name in "distance", "target", "radius", "quantization_error":
+        if len(measured := rounds[rounds[name] > 0]):
+            figures[name] = measured[name][-1]
+    last = rounds[-1]
+    figures["target_radius"] = last["push"] / last["pull"] if last["pull"] > 0 else 0.0
+    text = measurement(figures) or "These rounds measured no distance above 0."
+    controlled = rounds[(rounds["target"] > 0) & np.isfinite(rounds["distance"])]
+    if not len(controlled):
+        return Finding("Distance", text)
+    ratios = controlled["distance"] / controlled["target"]
+    text += f" The median distance was {percent(np.median(ratios))} of the target."
+    limit = mode([*filter(None, controlled["limit"])] or [""])
+    advice = "" if run.is_auto else advice_on_distance(ratios.tolist(), limit)
+    return Finding("Distance", text, advice)
+
+
+def sender(run: Run) -> str:
+    """Return whose bytes ``run.rounds`` holds."""
+    ranks = run.rounds["rank"]
+    if run.is_simulated:
+        return "all workers together"
+    return f"rank {ranks[0]:.0f}" if (ranks == ranks[0]).all() else "a rank"
+
+
+def traffic(run: Run) -> Finding:
+    """Say what was sent, beside an all-reduce of the gradients in every step."""
+    rounds = run.rounds
+    sent, ddp = rounds["bytes_sent"].sum(), rounds["ddp_step_bytes"] @ steps_of(rounds)
+    ddp -= rounds["ddp_step_bytes"][-1] * (rounds["step"][-1] - run.last_step)
+    text = f"{sender(run).capitalize()} sent {scaled(sent, 'B')}"
+    if ddp > 0:
+        text += f", {percent(sent / ddp)} of the {scaled(ddp, 'B')} that DDP would have sent"
+    return Finding("Bytes", f"{text}. The log's summary also counts what is sent between rounds.")

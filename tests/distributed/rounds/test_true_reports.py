@@ -16,7 +16,8 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer, JsonLines, checkpoint, controlled_streaming, local_sgd
-from consensus_opt.cli.report import files, run, traffic
+from consensus_opt.cli.report import files, run
+from consensus_opt.cli.report.text import traffic
 from tests.support.harness import run_ranks
 from tests.support.problems import loss_of, mlp, train
 from tests.support.shared_jobs import selected
@@ -86,7 +87,7 @@ def test_gradients_that_are_still_averaged_count_as_sent(tmp_path: Path) -> None
         assert sum("nothing to average" in text for text in found["told"]) == bool(share)
         assert found["link_bytes"] >= found["bytes_sent"]
         assert f"{found['link_bytes'] / found['ddp_bytes']:.1%} of DDP's" in found["log"][-1]
-        text = traffic.finding(run.join([files.read(tmp_path / f"{method} {how}")])).text
+        text = traffic(run.join([files.read(tmp_path / f"{method} {how}")])).text
         if share == 1:
             assert float(text.split("%")[0].rpartition(" ")[2]) >= 100, text
 
