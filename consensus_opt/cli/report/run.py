@@ -60,7 +60,8 @@ class Run:
         marked = self.rounds[self.rounds["new_method"] != ""]
         earlier = np.concatenate([[""], marked["new_method"][:-1]])[: len(marked)]
         is_new = (marked["new_method"] != earlier) & (marked["round"] > self.rounds["round"][0])
-        return marked[is_new]
+        changes: Table = marked[is_new]
+        return changes
 
     def since_last_change(self) -> Run:
         """Return the part of the run since its method or its number of workers last changed."""
