@@ -1,4 +1,4 @@
-"""``consensus-opt run --method auto``: the guarantees follow the method that the job chooses.
+"""Lets the guarantees follow the method that ``auto()``, a load or the script has chosen.
 
 Identical workers need none. So the supervisor is made only when the job takes local steps.
 """
@@ -16,7 +16,7 @@ from consensus_opt.prefix.last_step import Followed
 from consensus_opt.prefix.notices import say_on_rank_0
 
 
-class AutoFollower:
+class Follower:
     """Looks at the method after each step, when ``auto()`` has had its turn.
 
     Args:
@@ -40,10 +40,16 @@ class AutoFollower:
         self._clock = optimizer.clock
         optimizer.register_step_post_hook(self._after_step)
 
+    @property
+    def supervisor(self) -> Supervisor | None:
+        """The optimizer's supervisor, once it has taken local steps."""
+        return self._followed.supervisor
+
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_step(self, optimizer: Any, *_: Any) -> None:
         only_accumulates = optimizer.clock == self._clock  # as DeepSpeed's engine may
-        if optimizer.method.auto is None or only_accumulates:
+        lacks_supervisor = optimizer.workers.has_rounds and self.supervisor is None  # after a load
+        if only_accumulates or not (optimizer.method.auto or lacks_supervisor):
             return
         self._has_stepped = True
         self._clock = optimizer.clock
@@ -54,6 +60,10 @@ class AutoFollower:
         """``keeper`` is the one that has taken the step."""
         if not self._job.options.has_local_steps:  # another optimizer has met an obstacle
             optimizer.set_method(self._job.options.method)
+        self.after_choice(optimizer, keeper)
+
+    def after_choice(self, optimizer: Any, keeper: object) -> None:
+        """Follow the method, which may no longer be that of this keeper; collective."""
         supervisor = self._supervisor_for(optimizer)
         if supervisor is not None and optimizer._keeper is not keeper:
             supervisor.after_change()

@@ -10,6 +10,7 @@ not call ``step()`` on a rank that overflows, for which the other ranks wait in 
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 from weakref import ref
 
@@ -18,7 +19,6 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
-from consensus_opt.integrations.replicas import with_closure_run
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer, state_dicts
 from consensus_opt.optimizer.connection import Connection
@@ -37,16 +37,17 @@ class HiddenOptimizer(ConsensusOptimizer):
     """
 
     _is_scripts_own = False
+    _saves_clock = True
 
     def __init__(
         self, job: PrefixedJob, optimizer: Optimizer, method: Method, **options: Any
     ) -> None:
         carried = state_dicts.take_carried(optimizer)
         job.script.find_views(Engine(optimizer).parameters())
-        super().__init__(optimizer, method, broadcast=False, **options)
+        super().__init__(optimizer, method, **{"broadcast": False} | options)
         self._load(carried)
         self.workers.keeper.expect_averaged_gradients()
-        if self.workers.keeper.needs_own_state:
+        if self._saves_clock:
             for each in {optimizer, *_sharing_groups(optimizer)}:
                 each.register_state_dict_post_hook(self._add_clock)
         optimizer.register_load_state_dict_post_hook(self._after_load)
@@ -83,31 +84,51 @@ type Adopter = Callable[[Optimizer], HiddenOptimizer | None]
 """Returns a hidden optimizer if it knows how these parameters are distributed; then collective."""
 
 
-def install(job: PrefixedJob, adopters: Sequence[Adopter]) -> None:
-    """Offer each optimizer to the adopters before its steps, until one of them takes it."""
-    steps = _Steps(job, adopters)
-    wrap(Optimizer, "_patch_step_function", steps.patch_class)
-    wrap(GradScaler, "_maybe_opt_step", steps.step_or_skip)
-    kinds = [Optimizer]
-    for kind in kinds:  # a process may have unpickled its optimizer already
-        kinds += kind.__subclasses__()
-        if getattr(kind.step, "hooked", False):
-            steps.redirect(kind)
-
-
 class _Thread(threading.local):
     is_in_step = False
     """An optimizer that steps inside the step of another is a part of that one."""
 
 
-class _Steps:
-    """The wrappers of torch's functions. Each gets the original function as its first argument."""
+class Steps:
+    """Gives each step of the script's optimizers to its hidden one; ``STEPS`` is the only object.
 
-    def __init__(self, job: PrefixedJob, adopters: Sequence[Adopter]) -> None:
-        self._job = job
-        self._adopters = adopters
+    The wrappers of torch's functions get the original function as their first argument.
+
+    Attributes:
+        adopters: They are offered each optimizer before its steps, until one of them takes it.
+    """
+
+    _job: PrefixedJob
+
+    def __init__(self) -> None:
+        self.adopters: Sequence[Adopter] = ()
         self._hidden: Any = WeakIdKeyDictionary()  # weak references, by the script's optimizer
         self._thread = _Thread()
+
+    def install(self, job: PrefixedJob) -> None:
+        """Patch torch, and the optimizers that the script has made or unpickled already."""
+        self._job = job
+        wrap(Optimizer, "_patch_step_function", self.patch_class)
+        wrap(GradScaler, "_maybe_opt_step", self.step_or_skip)
+        kinds = [Optimizer]
+        for kind in kinds:
+            kinds += kind.__subclasses__()
+            if getattr(kind.step, "hooked", False):
+                self.redirect(kind)
+        for optimizer in instances(Optimizer):
+            if "step" in vars(optimizer) and _stepping(optimizer) is optimizer:
+                wrap(optimizer, "step", partial(self._step_of_object, optimizer))
+
+    def assign(self, optimizer: Any, adopter: Callable[[Any], ConsensusOptimizer]) -> None:
+        """Let this adopter take an optimizer now, unless that has a hidden one."""
+        if self.hidden_of(optimizer) is None:
+            stepping = _stepping(optimizer) or optimizer
+            with self._job.script.own_weights():
+                self._hidden[stepping] = ref(adopter(stepping))
+
+    def hidden_of(self, optimizer: Any) -> Any:
+        """Return the hidden optimizer that this one, or the one inside it, has so far."""
+        return self._hidden.get(_stepping(optimizer) or optimizer, lambda: None)()
 
     def patch_class(self, original: Callable[..., None], optimizer: Optimizer) -> None:
         """Wrap ``step`` where torch does, because schedulers and Accelerate replace an object's."""
@@ -120,19 +141,29 @@ class _Steps:
             kind.step.is_redirected = True
 
     def _step(self, original: Any, optimizer: Any, /, *args: Any, **kwargs: Any) -> Any:
-        hidden = self._find(optimizer)
+        return self._take(optimizer, partial(original, optimizer), {}, args, kwargs)
+
+    def _step_of_object(self, optimizer: Any, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """An earlier scheduler's ``step`` holds torch's own function, so it becomes the update."""
+        return self._take(optimizer, original, {"step": original}, args, kwargs)
+
+    def _take(
+        self, optimizer: Any, plain: Any, update: dict[str, Any], args: Any, kwargs: dict[str, Any]
+    ) -> Any:
+        hidden = self.find(optimizer)
         with patched(self._thread, is_in_step=True):
             if hidden is None:
-                return original(optimizer, *args, **kwargs)
-            kwargs = with_closure_run(hidden, kwargs) if hidden.workers.has_rounds else kwargs
+                return plain(*args, **kwargs)
+            kwargs = _with_closure_run(optimizer, kwargs) if hidden.workers.has_rounds else kwargs
             with _unwrapped(optimizer) as scaling:
+                vars(optimizer).update(update)
                 return hidden.step_scaled(scaling, *args, **kwargs)
 
     def step_or_skip(
         self, original: Any, scaler: Any, optimizer: Any, state: Any, /, *args: Any, **kwargs: Any
     ) -> Any:
         """After an overflow, skip this rank's update, but take part in the round."""
-        hidden = self._find(optimizer)
+        hidden = self.find(optimizer)
         flags = [] if hidden is None else state["found_inf_per_device"].values()
         overflow = next(filter(None, flags), None)
         if overflow is None:
@@ -141,21 +172,19 @@ class _Steps:
             return hidden.step_scaled({"found_inf": overflow})
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _find(self, optimizer: Any) -> Any:
-        """Return the hidden optimizer that takes this step, or None."""
-        if self._thread.is_in_step or isinstance(optimizer, ConsensusOptimizer):
+    def find(self, optimizer: Any) -> Any:
+        """Return the hidden optimizer that takes this step, or None; collective the first time."""
+        optimizer = None if self._thread.is_in_step else _stepping(optimizer)
+        if optimizer is None or isinstance(optimizer, ConsensusOptimizer):
             return None
         if optimizer in self._hidden:
             return self._hidden[optimizer]()
-        if not hasattr(type(optimizer).step, "is_redirected"):  # a wrapper, as timm's Lookahead
-            found = [each for each in vars(optimizer).values() if isinstance(each, Optimizer)]
-            return self._find(found[0]) if len(found) == 1 else None
-        if Connection.is_in_use:
+        if Connection.is_in_use or not self.adopters:
             return None
         if not Engine(optimizer).begin_step():  # torch.distributed.checkpoint prepares to load
             ask_for_clock(optimizer)
             return None
-        for adopt in self._adopters:
+        for adopt in self.adopters:
             with self._job.script.own_weights():
                 hidden = adopt(optimizer)
             if hidden is not None:
@@ -164,6 +193,33 @@ class _Steps:
         if not self._job.options.has_local_steps:  # after a fallback, no adopter will want it
             self._hidden[optimizer] = lambda: None
         return None
+
+
+STEPS = Steps()
+
+
+def _stepping(optimizer: Any) -> Any:
+    """Return the optimizer whose step we see, inside a proxy or a wrapper such as Lookahead."""
+    optimizer = getattr(optimizer, "__wrapped__", optimizer)
+    if hasattr(getattr(type(optimizer), "step", None), "is_redirected"):
+        return optimizer
+    found = [each for each in vars(optimizer).values() if isinstance(each, Optimizer)]
+    return _stepping(found[0]) if len(found) == 1 else None
+
+
+def _with_closure_run(optimizer: Optimizer, kwargs: dict[str, Any]) -> dict[str, Any]:
+    """Run a step's closure, and return keywords whose closure only repeats its loss.
+
+    Inside the step it would wait for the round in flight, and see rescaled hyperparameters. Only
+    torch's own optimizers are known to call a closure exactly once, before the update.
+    """
+    is_from_torch = type(optimizer).__module__.startswith("torch.optim.")
+    closure = kwargs.get("closure")
+    if closure is None or not is_from_torch or isinstance(optimizer, torch.optim.LBFGS):
+        return kwargs
+    with torch.enable_grad():
+        loss = closure()
+    return kwargs | {"closure": lambda: loss}
 
 
 @contextmanager

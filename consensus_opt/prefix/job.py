@@ -3,14 +3,17 @@
 import json
 import math
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import Any, NamedTuple
+from weakref import ref
 
 import torch.distributed as dist
+from torch import nn
+from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt.advice import UNDER_PREFIX
 from consensus_opt.autotune.survey import small_probe
@@ -23,7 +26,8 @@ from consensus_opt.gradient_sync.hook import compare_options
 from consensus_opt.integrations.from_json.sinks import open_sinks
 from consensus_opt.methods.recipes import quantized_gradients
 from consensus_opt.optimizer import ConsensusOptimizer
-from consensus_opt.prefix.auto import AutoFollower
+from consensus_opt.optimizer.mean_model.modes import Modes
+from consensus_opt.prefix.auto import Follower
 from consensus_opt.prefix.guarantees.channel import Connect
 from consensus_opt.prefix.guarantees.script import ScriptHooks
 from consensus_opt.prefix.guarantees.supervisor import Supervisor
@@ -60,20 +64,24 @@ class PrefixedJob:
 
     Attributes:
         options: The options of the command.
+        is_on: Whether it takes over what the script trains, and does not only carry the patches.
         is_handled: Whether a patch has taken over the gradients, or has said why it does not.
         has_unreported_subgroup: Whether the script averages some gradients over a part of the
             ranks. These stay in full precision, which the next optimizer step reports.
         awaits_optimizer: Whether a DDP has averaged gradients before local steps have begun.
         training: Follows the optimizers that take local steps.
         script: Follows what the script does between those steps.
+        followers: For each optimizer that may take local steps, a weak reference to its follower.
         given_method: The method of the command, also after the job has fallen back on another.
     """
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: Options, script: ScriptHooks | None = None) -> None:
+        self.is_on = False
         self.is_handled = False
         self.has_unreported_subgroup = False
         self.awaits_optimizer = False
-        self.script = ScriptHooks()
+        self.script = script or ScriptHooks()
+        self.followers: Any = WeakIdKeyDictionary()
         self._optimizers = 0
         self._comparisons = 0
         self._logs = Logs()
@@ -83,13 +91,17 @@ class PrefixedJob:
         """Follow these options from now on."""
         self.options = options
         self.given_method = options.method
-        self.training = Training(options.total_steps)
+        self.training = Training(options.total_steps, is_edited=options.may_change)
+
+    def serving(self, framework: Any) -> PrefixedJob:
+        """Return the job that one of our classes has given to a framework's object, or this one."""
+        return getattr(framework, "consensus_job", None) or self
 
     def fall_back(self, reason: str) -> None:
         """Go on with identical workers; each optimizer follows at the end of its next step."""
         if self.options.has_local_steps:
             self.is_handled = True
-            self.options = replace(self.options, method=quantized_gradients())
+            self.options = replace(self.options, method=quantized_gradients(), may_change=False)
             say_on_rank_0(
                 f"The job falls back on quantized gradients in place of local steps, because "
                 f"{reason}."
@@ -99,6 +111,30 @@ class PrefixedJob:
         """Take note that a framework begins its loop, with so many steps done and in all."""
         self.training.begin_loop(done, total)
         self._logs.begin_training()
+
+    def evaluate(self) -> None:
+        """Put the true mean in place, for an evaluation inside a framework's loop; collective."""
+        self.training.evaluate()
+        self.script.show(lambda _: True)
+
+    def resume_watch(self, models: Sequence[nn.Module]) -> None:
+        """Follow a call of ours that has left the worker's own weights in these models.
+
+        A layer that has merged them in ``eval()`` would take the common model's out again.
+        """
+        self.script.watch()
+        if Modes(models).written:
+            self.script.show(lambda _: True)
+
+    def use_true_mean(self, optimizer: ConsensusOptimizer) -> None:
+        """Let the true mean be an optimizer's common model until its next step; collective."""
+        if optimizer in self.followers and (supervisor := self.followers[optimizer]().supervisor):
+            supervisor.use_true_mean()
+
+    def after_loading_workers(self, optimizer: ConsensusOptimizer) -> None:
+        """Follow a checkpoint with the weights of all workers; collective if they differ."""
+        if optimizer in self.followers:
+            self.followers[optimizer]().after_loading_workers(optimizer)
 
     def step_aside(self, reason: str) -> None:
         """Tell the user why the job trains as it would without the command."""
@@ -145,13 +181,15 @@ class PrefixedJob:
         """
         self.is_handled = True
         workers = optimizer.workers
+        if workers.context.is_elastic:  # the guarantees need fixed ranks
+            return None
         workers.monitor.sinks = [*workers.monitor.sinks, *self.sinks(self._optimizers)]
         self._optimizers += 1
         auto = optimizer.method.auto
         if not (optimizer.method.follows_link or (auto and not auto.link)):  # these time the link
             parameters = workers.engine.parameters()
             workers.monitor.log.bandwidth = small_probe(workers.context, parameters)
-        if not workers.has_rounds and auto is None:
+        if not (workers.has_rounds or auto or self.options.may_change):
             if workers.context.saves_method:
                 self.fall_back("it had done so before its checkpoint")
             if self.options.total_steps is not None:
@@ -169,11 +207,9 @@ class PrefixedJob:
         followed = self.training.follow(optimizer)
         if supervisor is not None:
             self.training.supervise(followed, supervisor)
-        if auto is not None:
-            follower = AutoFollower(self, optimizer, followed, make_supervisor)
-            register_load_hook(partial(follower.after_loading_workers, optimizer))
-        elif supervisor is not None:
-            register_load_hook(supervisor.after_loading_workers)
+        follower = Follower(self, optimizer, followed, make_supervisor)
+        self.followers[optimizer] = ref(follower)
+        register_load_hook(partial(follower.after_loading_workers, optimizer))
         return supervisor
 
     def forget_optimizers(self) -> None:

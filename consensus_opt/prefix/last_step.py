@@ -23,7 +23,7 @@ from consensus_opt.prefix.notices import explain_long_wait, say_on_rank_0
 _SAVES_OWN = " What the script saves before that is worker 0's model."
 _GOES_ON = (
     "Training goes on after step {}, which should have been its last, so the workers differ "
-    "again. --total-steps has to count all steps, also those before a resume."
+    "again. {} has to count all steps, also those before a resume."
 )
 
 
@@ -95,10 +95,14 @@ class Followed:
 
 
 class Training:
-    """The optimizers that take local steps in this process, and the length of their training."""
+    """The optimizers that take local steps in this process, and the length of their training.
 
-    def __init__(self, total_steps: int | None) -> None:
-        self._total_steps = total_steps
+    A script that ``is_edited`` for one of our classes can ask for the mean model itself.
+    """
+
+    def __init__(self, total_steps: int | None, is_edited: bool = False) -> None:
+        self.total_steps = total_steps
+        self._is_edited = is_edited
         self._length: _Length | None = None
         self._loop = 0
         self._running: list[_Progress] = []
@@ -135,8 +139,9 @@ class Training:
         monitor = optimizer.workers.monitor
         monitor.saves.stop()
         optimizer.workers.context.diagnostics.watch(None)  # the first step may be the same on all
-        monitor.log.saved_model = followed.progress.saved_model
-        monitor.log.missing_mean = followed.progress.final_warning
+        if not (self._is_edited and optimizer.method.topology is not None):
+            monitor.log.saved_model = followed.progress.saved_model
+            monitor.log.missing_mean = followed.progress.final_warning
         hook = optimizer.register_step_pre_hook(partial(self._before_step, followed))
         # An adapter's own hook may need total_steps already.
         optimizer._optimizer_step_pre_hooks.move_to_end(hook.id, last=False)  # type: ignore[attr-defined]
@@ -163,7 +168,7 @@ class Training:
         progress = followed.progress
         if progress.loop == self._loop:
             return
-        last_step = self._last_step(optimizer)
+        last_step = self.last_step(optimizer)
         if last_step is not None:
             optimizer.total_steps = last_step
         self._running = [each for each in self._running if not each.has_ended]
@@ -189,13 +194,15 @@ class Training:
             caveat = "" if progress.has_common_model else _SAVES_OWN
             say_on_rank_0(f"Step {progress.last_step} averages the workers.{caveat}")
 
-    def _last_step(self, optimizer: ConsensusOptimizer) -> int | None:
+    def last_step(self, optimizer: ConsensusOptimizer) -> int | None:
         """Return the clock at which training ends; raise if it is needed and unknown."""
-        if self._total_steps is not None:
-            return self._total_steps
+        if self.total_steps is not None:
+            return self.total_steps
         if self._length is not None:
             in_earlier_loops = max(0, optimizer.clock - self._length.done)
             return in_earlier_loops + self._length.total
+        if self._is_edited:
+            return None
         scheduled = optimizer.workers.monitor.expected_steps  # by DeepSpeed's scheduler
         method = optimizer.method
         needs_length = method.pushes or not (method.adds_differences or method.topology is None)
@@ -253,7 +260,8 @@ class Training:
             _average(optimizer, supervisor)
             progress.needs_average = False
         elif progress.clock > last_step:
-            say_on_rank_0(_GOES_ON.format(last_step))
+            option = '"total_steps"' if self._is_edited else "--total-steps"
+            say_on_rank_0(_GOES_ON.format(last_step, option))
 
 
 def _may_skip(progress: _Progress, supervisor: Supervisor) -> bool:

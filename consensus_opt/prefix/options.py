@@ -23,6 +23,7 @@ class Options:
         total_steps: The number of optimizer steps of the whole training, if it is given.
         records: The path of the file for ``consensus-opt report``, if it is given.
         to_plain: Whether the job only converts its checkpoint for plain DeepSpeed.
+        may_change: Whether the script can call ``set_method()``, as it can through our classes.
     """
 
     text: str
@@ -31,6 +32,7 @@ class Options:
     total_steps: int | None
     records: str | None
     to_plain: bool = False
+    may_change: bool = False
 
     @classmethod
     def parse(cls, text: str) -> Options:
@@ -55,8 +57,9 @@ class Options:
 
     @property
     def has_local_steps(self) -> bool:
-        """Whether the method lets the workers differ, or ``auto()`` may choose one that does."""
-        return not self.method.keeps_workers_identical or self.method.auto is not None
+        """Whether the method lets the workers differ, or may change to one that does."""
+        may_change = self.may_change or self.method.auto is not None
+        return may_change or not self.method.keeps_workers_identical
 
 
 def _decoded(digits: str) -> str:

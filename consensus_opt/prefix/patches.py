@@ -17,20 +17,12 @@ from consensus_opt.advice import UNDER_PREFIX
 from consensus_opt.elastic.node import refuse
 from consensus_opt.elastic.store import configured_address
 from consensus_opt.optimizer.connection import Connection
-from consensus_opt.prefix import (
-    curves,
-    ddp,
-    deepspeed,
-    distributed_checkpoint,
-    frameworks,
-    fsdp,
-    hidden_optimizer,
-    horovod,
-    script_calls,
-)
+from consensus_opt.prefix import ddp, deepspeed, distributed_checkpoint, fsdp, horovod, script_calls
 from consensus_opt.prefix.ddp.optimizer import adopt
 from consensus_opt.prefix.deepspeed import env_file
+from consensus_opt.prefix.frameworks import huggingface, lightning
 from consensus_opt.prefix.guarantees.norms import NORMS
+from consensus_opt.prefix.hidden_optimizer import STEPS, Adopter
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.notices import place
 from consensus_opt.prefix.options import Options
@@ -56,8 +48,9 @@ def start(options: str) -> PrefixedJob:
 
 def switch_on(options: Options) -> PrefixedJob:
     """Install the patches that these options need; those of an earlier call follow them too."""
-    job = _job_of_process()
+    job = job_of_process()
     job.configure(options)
+    job.is_on = not options.to_plain
     if not Connection.is_in_use:
         UNDER_PREFIX.set()
     if options.to_plain:
@@ -66,32 +59,47 @@ def switch_on(options: Options) -> PrefixedJob:
         to_plain.install()
         env_file.install()
         return job
-    _patch_engines(job)
+    adopters = _patch_engines(job)
     if options.has_local_steps:
-        _patch_for_local_steps(job)
+        patch_for_local_steps(job)
+        STEPS.adopters = adopters
     return job
 
 
 @cache
-def _job_of_process() -> PrefixedJob:
+def job_of_process() -> PrefixedJob:
+    """Return the job that the patches serve; it is off until ``switch_on``."""
     return PrefixedJob(Options.parse("replica-size=auto"))
 
 
 @cache
-def _patch_for_local_steps(job: PrefixedJob) -> None:
-    job.script.install()
-    NORMS.install()
-    frameworks.install(job)
-    distributed_checkpoint.install()
-    hidden_optimizer.install(job, _patch_engines(job))
+def patch_frameworks(job: PrefixedJob) -> None:
+    """Install the patches of Trainer, Accelerate and Lightning."""
+    huggingface.install(job)
+    lightning.install(job)
 
 
 @cache
-def _patch_engines(job: PrefixedJob) -> list[hidden_optimizer.Adopter]:
-    """Install the patches that all methods need, and return what adopts an optimizer."""
+def patch_ddp(job: PrefixedJob) -> ddp.Wrappers:
+    """Install the patches that all methods need under DDP."""
     script_calls.install()  # first, so that it sees only what the other patches let through
-    curves.install()
-    wrappers = ddp.install(job)
+    patch_frameworks(job)
+    return ddp.install(job)
+
+
+@cache
+def patch_for_local_steps(job: PrefixedJob) -> None:
+    """Install the patches that hidden optimizers and the guarantees need."""
+    job.script.install()
+    NORMS.install()
+    distributed_checkpoint.install()
+    STEPS.install(job)
+
+
+@cache
+def _patch_engines(job: PrefixedJob) -> list[Adopter]:
+    """Install the patches that all methods need, and return what adopts an optimizer."""
+    wrappers = patch_ddp(job)
     sharded = fsdp.install(job)
     horovod.install(job)
     deepspeed.install(job)

@@ -32,7 +32,6 @@ def adapters(folder: Path) -> dict[str, Any]:
         "transformers.trainer._is_peft_model": hugging_face,
         "transformers.integrations.peft.PeftAdapterMixin._hf_peft_config_loaded": hugging_face,
         "lightning.pytorch.strategies.Strategy.load_optimizer_state_dict": strategies,
-        "lightning.pytorch.plugins.Precision._after_closure": strategies,
         "accelerate.Accelerator.register_load_state_pre_hook": lambda: huggingface.ConsensusTrainer(
             Net(), arguments(folder), None, data(), data(1), method=controlled_streaming()
         ),

@@ -1,6 +1,7 @@
 """One small training under each framework, with a model that records what it computes with.
 
-It uses only what release 0.1.0 had. With that release installed, this wrote ``0.1.0.tar.xz``:
+Without a method, a loop uses the framework's own classes. With one, it uses only what release 0.1.0
+had. With that release installed, this wrote ``0.1.0.tar.xz``:
 
     torchrun --nproc-per-node 2 -m tests.frameworks.loops saved
     tar -cJf 0.1.0.tar.xz --owner=0 --group=0 -C saved .
@@ -15,10 +16,12 @@ from typing import Any
 import lightning.pytorch as pl
 import torch
 import torch.distributed as dist
+from accelerate import Accelerator as PlainAccelerator
+from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader, DistributedSampler
-from transformers import TrainingArguments
+from transformers import Trainer, TrainingArguments
 
 from consensus_opt import diloco
 from consensus_opt.integrations.accelerate import Accelerator
@@ -96,7 +99,8 @@ def arguments(folder: Path, **changes: Any) -> TrainingArguments:
 
 def trainer(model: Any, folder: Path, resume: Any = None, number: Any = float, **ours: Any) -> Any:
     given = arguments(folder), None, data(), data(1)
-    ConsensusTrainer(model, *given, optimizers=sgd(model, number), **ours).train(resume)
+    kind = ConsensusTrainer if ours else Trainer
+    kind(model, *given, optimizers=sgd(model, number), **ours).train(resume)
     return model.head.seen
 
 
@@ -108,7 +112,8 @@ def accelerate(
     accelerator: Any = None,
     **ours: Any,
 ) -> Any:
-    accelerator = accelerator or Accelerator(cpu=True, step_scheduler_with_optimizer=False, **ours)
+    kind = Accelerator if ours else PlainAccelerator
+    accelerator = accelerator or kind(cpu=True, step_scheduler_with_optimizer=False, **ours)
     accelerator.gradient_accumulation_steps, seen = ACCUMULATE, model.head.seen
     optimizer, scheduler, model, loader = accelerator.prepare(
         *sgd(model, number), model, DataLoader(data(), BATCH)
@@ -145,7 +150,10 @@ class Module(pl.LightningModule):
 
     def configure_optimizers(self) -> Any:
         optimizer, scheduler = sgd(self.net, self.number)
-        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+        return {
+            "optimizer": optimizer,
+            "lr_scheduler": {"scheduler": scheduler, "interval": "step"},
+        }
 
 
 class Checkpoints(pl.callbacks.ModelCheckpoint):
@@ -164,7 +172,7 @@ def lightning(
     pl.Trainer(
         accelerator="cpu",
         devices=dist.get_world_size(),
-        strategy=ConsensusStrategy(**ours),
+        strategy=ConsensusStrategy(**ours) if ours else "ddp",
         max_steps=STEPS,
         accumulate_grad_batches=ACCUMULATE,
         num_sanity_val_steps=0,
@@ -180,6 +188,13 @@ def lightning(
         ckpt_path=resume,
     )
     return model.head.seen
+
+
+def saved_weight(checkpoint: Path) -> Tensor:
+    """Read the trained weight from the framework's own file."""
+    if checkpoint.is_dir():
+        return load_file(checkpoint / "model.safetensors")["head.weight"]
+    return torch.load(checkpoint, weights_only=True)["state_dict"]["net.head.weight"]
 
 
 LOOPS = {"trainer": trainer, "accelerate": accelerate, "lightning": lightning}

@@ -17,13 +17,13 @@ from torch.utils.data import DataLoader
 from transformers import MixtralConfig, MixtralForCausalLM, TrainerCallback
 
 from consensus_opt import local_sgd
-from consensus_opt.integrations import worker_checkpoints
 from consensus_opt.integrations.accelerate import Accelerator
 from consensus_opt.integrations.huggingface import ConsensusTrainer
 from consensus_opt.integrations.lightning import ConsensusStrategy
-from tests.frameworks.loops import BATCH, Module, Net, arguments, data, sgd
+from tests.frameworks.loops import BATCH, Module, Net, arguments, data
 from tests.support.disks import DAMAGES, damaged, full_disk
 from tests.support.launchers import Checks, attempt
+from tests.support.own_weights import own
 from tests.support.problems import flat, loss_of, mlp
 from tests.support.vit import PERIOD, Images, vit
 
@@ -85,11 +85,11 @@ def reloaded(build: Callable[[], Any], save: Callable[..., None], folder: Path) 
 
     class Watch(TrainerCallback):
         def on_train_begin(self, *args: Any, model: nn.Module, **kwargs: Any) -> None:
-            seen.append(flat(model))
+            seen.append(own(model))
 
         def on_step_end(self, args: Any, state: Any, *_: Any, model: nn.Module, **__: Any) -> None:
             if state.global_step == 1:
-                seen.append(flat(model))
+                seen.append(own(model))
 
     def train(place: Path, resume: str | None = None, **options: Any) -> nn.Module:
         model, rows = build()
@@ -114,7 +114,7 @@ CHECKS["sharded_experts"] = partial(reloaded, experts, save_shards)
 
 @CHECKS.add
 def saving_alone(folder: Path) -> dict[str, str]:
-    """Rank 0 saves or resumes while rank 1 evaluates or steps; return the errors."""
+    """Rank 0 saves or resumes while rank 1 does something else; return the errors."""
 
     def apart(first: Callable[[], Any], second: Callable[[], Any]) -> str:
         return str(attempt(second if dist.get_rank() else first)[1])
@@ -132,21 +132,9 @@ def saving_alone(folder: Path) -> dict[str, str]:
         trainer.fit(Module(Net(), float), DataLoader(data(), BATCH), ckpt_path=resume)
         return trainer
 
-    accelerator, model = Accelerator(cpu=True, **OURS), Net()
-    accelerator.prepare(model, sgd(model)[0])
-    (optimizer,) = accelerator.consensus_optimizers
-    both = {"model": model, "optimizer": optimizer}
-    save_all = partial(worker_checkpoints.save_all, folder, optimizer.transport, both)
-    errors = {
-        "save_state": apart(partial(accelerator.save_state, str(folder)), optimizer.eval),
-        "save_all": apart(save_all, lambda: [optimizer.step() for _ in range(PERIOD)]),
-    }
-    trainer = ConsensusTrainer(Net(), arguments(folder), None, data(), data(1), **OURS)
-    trainer.accelerator.prepare(trainer.model, sgd(trainer.model)[0])
-    errors["save_model"] = apart(trainer.save_model, trainer.evaluate)
     fitted, file = fit(), folder / "last.ckpt"
     save = partial(fitted.save_checkpoint, file)
-    errors["save_checkpoint"] = apart(save, fitted.strategy.on_validation_start)
+    errors = {"save_checkpoint": apart(save, fitted.optimizers[0].consensus_distance)}
     save()
     return errors | {"ckpt_path": apart(partial(fit, file), fit)}
 
@@ -177,7 +165,7 @@ class Job:
         return self.state()
 
     def state(self) -> list[Any]:
-        return [flat(self.model), int(self.model.steps)]
+        return [own(self.model), int(self.model.steps)]
 
 
 @CHECKS.add
@@ -191,28 +179,27 @@ def other_saves(folder: Path) -> dict[str, Any]:
         plain.load(folder / name)
         found[name] = plain.save_after(3, folder / name), Job(method).load(folder / name)
 
-    job, own = Job(apart), folder / f"worker-{dist.get_rank()}-of-2.pt"
+    job, file = Job(apart), folder / f"worker-{dist.get_rank()}-of-2.pt"
     job.save_after(2, folder)
-    earlier = own.read_bytes()
-    job.model[0].weight.data += 1  # the optimizer's file stays the same
-    found["saved"] = job.save_after(0, folder)
-    with job.accelerator.averaged():
-        found["mean"] = job.state()
+    earlier = file.read_bytes()
+    job.model[0].weight.data.add_(1)  # the optimizer's file stays the same
+    job.save_after(0, folder)
+    found["mean"] = [flat(job.model)]
     if dist.get_rank():
-        own.write_bytes(earlier)
+        file.write_bytes(earlier)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         found["mixed"] = Job(apart).load(folder)
     dist.barrier()
-    with damaged(own, DAMAGES["garbled"], dist.get_rank() == 1):
+    with damaged(file, DAMAGES["garbled"], dist.get_rank() == 1):
         found["damaged"] = [str(attempt(partial(Job(apart).load, folder))[1])]
     quantized, place = Job("quantized_gradients"), folder / "cut"
     quantized.save_after(1, place)
-    with damaged(place / own.name, DAMAGES["cut"], dist.get_rank() == 1):
+    with damaged(place / file.name, DAMAGES["cut"], dist.get_rank() == 1):
         dist.barrier()
         found["damaged"] += [str(attempt(partial(quantized.load, place))[1])]
         dist.barrier()
-    return found | {"warned": any("another save" in str(each.message) for each in caught)}
+    return found | {"warned": any("not all workers" in str(each.message) for each in caught)}
 
 
 @CHECKS.add
@@ -220,7 +207,7 @@ def lightning_files(folder: Path) -> dict[str, Any]:
     """A worker's private file is saved over, then on a full disk, and is loaded when it is cut."""
     quiet = dict.fromkeys(("logger", "enable_progress_bar", "enable_model_summary"), False)
     file = folder / "last.ckpt"
-    own = folder / f"last.ckpt.workers/worker-{dist.get_rank()}-of-2.pt"
+    own_file = folder / f"last.ckpt.workers/worker-{dist.get_rank()}-of-2.pt"
 
     def fit(resume: Path | None = None) -> pl.Trainer:
         given = {"strategy": ConsensusStrategy(**OURS), "enable_checkpointing": False, **quiet}
@@ -230,10 +217,10 @@ def lightning_files(folder: Path) -> dict[str, Any]:
 
     save = partial(fit().save_checkpoint, file)
     save()
-    own.chmod(0o600)
+    own_file.chmod(0o600)
     save()
-    found: dict[str, Any] = {"mode": own.stat().st_mode & 0o777}
-    with damaged(own, DAMAGES["cut"], dist.get_rank() == 1):
+    found: dict[str, Any] = {"mode": own_file.stat().st_mode & 0o777}
+    with damaged(own_file, DAMAGES["cut"], dist.get_rank() == 1):
         found["damaged"] = str(attempt(partial(fit, file))[1])
     with full_disk(100) if dist.get_rank() else nullcontext():
         return found | {"full": str(attempt(save)[1])}

@@ -9,7 +9,6 @@ from lightning.pytorch.cli import LightningCLI
 
 from consensus_opt import local_sgd, quantized_gradients
 from consensus_opt.integrations.from_json import as_method
-from consensus_opt.integrations.replicas import Replicas
 
 pytestmark = pytest.mark.filterwarnings("ignore:LightningCLI's args parameter")
 STRATEGY = "consensus_opt.integrations.lightning.ConsensusStrategy"
@@ -70,8 +69,3 @@ def test_the_command_line_gives_options_and_its_saved_configuration_loads(tmp_pa
 def test_a_wrong_spelling_is_told_what_to_write(method: Any, said: str) -> None:
     with pytest.raises((TypeError, ValueError), match=said):
         as_method(method)
-
-
-def test_a_communication_hook_is_replaced_with_a_warning() -> None:
-    with pytest.warns(UserWarning, match="communication hook is not used.*leave it out"):
-        Replicas({}).ddp_options({}, has_hook=True)

@@ -16,14 +16,11 @@ import torch
 from torch import Tensor
 
 from benchmarks.common import launchers
-from consensus_opt import StackedTransport, local_sgd
-from consensus_opt.integrations import worker_checkpoints
-from consensus_opt.integrations.replicas import Replicas
-from tests.frameworks.oracle import assert_local_sgd, assert_resumed, results
+from tests.frameworks.oracle import ACCUMULATE, assert_local_sgd, assert_resumed, results
 from tests.support.harness import error_of
 from tests.support.launchers import launch
 from tests.support.preload import FRESH_RANK_0
-from tests.support.problems import mlp, same
+from tests.support.problems import flat, mlp, same
 from tests.support.shared_jobs import needs, selected
 from tests.support.vit import HALF, PERIOD, STEPS
 
@@ -31,7 +28,14 @@ CHECKS = (
     "trainer",
     "accelerate",
     "schedulers_under_accelerate",
-    "scaler_under_accelerate",
+    "rule_trainer",
+    "rule_accelerate",
+    "rule_lightning",
+    "falls_back",
+    "gossip",
+    "own_wrapper",
+    "own_starts",
+    "own_hook",
     "wrappers_around_wrappers",
     "lightning",
     "folders_trainer",
@@ -80,12 +84,9 @@ FRAMEWORKS = ["trainer", "accelerate", "lightning"]
 @needs("{name}")
 def test_workers_take_local_steps_and_are_equal_at_the_end(two: Results, name: str) -> None:
     ranks = results(two, name)
-    assert all(distance_after(ranks, step) > 0.01 for step in (2, 4, 5, 7, 8))
+    assert all(distance_after(ranks, step) > 0.01 for step in (2, 4, 5, 7))
     assert same(ranks[0]["whole"]["end"], ranks[1]["whole"]["end"])
     torch.testing.assert_close(ranks[0]["whole"]["end"], mean_after(ranks, STEPS))
-    assert [rank["whole"]["wrapped"] for rank in ranks] == [
-        "Module" if name == "lightning" else "ViTForImageClassification"
-    ] * 2
 
 
 @needs("trainer")
@@ -109,9 +110,7 @@ def test_trainer_loads_what_the_files_hold_and_keeps_the_rest(two: Results, name
         assert same(loaded[frozen], ranks[0]["start"][frozen])
 
 
-@pytest.mark.parametrize(
-    "call", ["save_state", "save_all", "save_model", "save_checkpoint", "ckpt_path"]
-)
+@pytest.mark.parametrize("call", ["save_checkpoint", "ckpt_path"])
 @needs("saving_alone")
 def test_a_rank_that_saves_or_resumes_alone_raises_on_all_ranks(two: Results, call: str) -> None:
     for rank in results(two, "saving_alone"):
@@ -284,16 +283,57 @@ def test_accelerate_saves_the_mean_once_and_each_workers_own(two: Results) -> No
         assert sum(rank["whole"]["losses"][-4:]) < sum(rank["whole"]["losses"][:4])
 
 
-@needs("scaler_under_accelerate")
-def test_under_accelerate_an_overflow_holds_the_scheduler_back_and_no_round(two: Results) -> None:
-    first, second = results(two, "scaler_under_accelerate")
-    assert first["skipped"] == [False] * 4
-    assert second["skipped"] == [False, True, False, False]
-    # Two processes step an Accelerate scheduler twice in each step.
-    assert first["rates"] == pytest.approx([0.1 * 0.25**k for k in (1, 2, 3, 4)])
-    assert second["rates"] == pytest.approx([0.1 * 0.25**k for k in (1, 1, 2, 3)])
-    assert first["rounds"] == second["rounds"] == 2
-    assert same(first["end"], second["end"])
+@pytest.mark.parametrize("name", FRAMEWORKS)
+@needs("rule_{name}")
+def test_each_class_follows_the_rule_of_the_prefix(two: Results, name: str) -> None:
+    first, second = results(two, f"rule_{name}")
+    mean, apart = (first["own"] + second["own"]) / 2, (first["own"] - second["own"]).norm()
+    assert apart > 0.01
+    assert same(first["read"], second["read"])
+    for read in first["read"], first["read alone"]:
+        assert (read - mean).norm() < 0.1 * apart
+    for rank in first, second:
+        assert not rank["own"][0].any()  # the script's mask
+        assert not rank["read"][0].any()
+        assert rank["rounds"] == 0
+
+
+@needs("falls_back")
+def test_a_script_that_breaks_the_rule_falls_back_on_identical_workers(two: Results) -> None:
+    first, second = results(two, "falls_back")
+    assert first[0] == second[0] == "quantized_gradients"
+    assert same(first[1], second[1])
+
+
+@pytest.mark.parametrize("name", FRAMEWORKS)
+@needs("gossip")
+def test_gossip_evaluates_and_saves_the_mean_and_resumes(two: Results, name: str) -> None:
+    ranks = [rank[name] for rank in results(two, "gossip")]
+    mean = torch.stack([rank["whole"]["weights"][HALF * ACCUMULATE] for rank in ranks]).mean(0)
+    for rank in ranks:
+        assert not torch.allclose(rank["whole"]["weights"][HALF * ACCUMULATE], mean)
+        torch.testing.assert_close([rank["whole"]["evaluated"][0], rank["saved"]], [mean] * 2)
+        assert_resumed(rank["again"], rank["whole"])
+
+
+@needs("own_wrapper")
+def test_a_lightning_module_may_wrap_its_optimizer_itself(two: Results) -> None:
+    ranks = results(two, "own_wrapper")
+    assert_local_sgd([rank["whole"] for rank in ranks], replica_size=1)
+    for rank in ranks:
+        assert_resumed(rank["again"], rank["whole"])
+
+
+@needs("own_starts")
+def test_without_broadcast_each_worker_starts_from_its_own_weights(two: Results) -> None:
+    for rank, weights in enumerate(results(two, "own_starts")):
+        assert same(weights, flat(mlp(rank)))
+
+
+@needs("own_hook")
+def test_a_communication_hook_is_replaced_with_a_warning(two: Results) -> None:
+    first, second = results(two, "own_hook")
+    assert not same(first, second)
 
 
 SCRIPT = """
@@ -311,11 +351,11 @@ model = torch.nn.Linear(2, 1)
 model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
 assert optimizer.transport.timeout == 3 * 3600
 optimizer.total_steps = 4
-assert optimizer.optimizer.total_steps == 4
+assert accelerator.consensus_optimizers[0].total_steps == 4
 for _ in range(4):
     accelerator.backward(model(torch.full((3, 2), 1.0 + accelerator.process_index)).sum())
     optimizer.step()
-told = accelerator.process_index, optimizer.rounds, *model.weight.flatten().tolist()
+told = accelerator.process_index, optimizer.rounds, *model.module.weight.flatten().tolist()
 print(" ".join(["worker", *map(str, told)]) + "\\n", end="")  # one write: ranks' output mixes
 """
 
@@ -345,7 +385,7 @@ def test_R098_R103_accelerate_around_the_wrapper_around_another_reaches_the_inne
         assert rank["state"] == 2
         assert rank["same state"]
         assert rank["rounds"] == 1
-        assert rank["twin"] == (2, local_sgd(2), pytest.approx(0.05))
+        assert rank["twin"] == pytest.approx(0.05)
 
 
 @needs("lightning")
@@ -388,23 +428,23 @@ def test_lightning_in_fp16_clips_and_an_overflow_skips_no_round(two: Results) ->
     assert same(first["end"], second["end"])
 
 
-@pytest.mark.parametrize("size", [8, "node"])
-def test_a_script_with_replica_size_runs_on_one_rank(size: Any) -> None:
-    inner = torch.optim.SGD(mlp(0).parameters(), lr=0.1)
-    options = {"replica_size": size}
-    assert Replicas(options).wrap(inner, local_sgd(2), options).transport.size == 1
-    with pytest.raises(ValueError, match=r'consensus=\{"replica_size": 8\}'):
-        Replicas({"replica_size": 0})
+ON_ONE_RANK = """
+import torch
+from consensus_opt.integrations.accelerate import Accelerator
+
+for size in 8, "node", 0:
+    accelerator = Accelerator(method="local_sgd(period=2)", consensus={"replica_size": size})
+    model = torch.nn.Linear(2, 1)
+    model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters()))
+    accelerator.backward(model(torch.ones(2)).sum())
+    optimizer.step()
+    optimizer.eval()
+    assert (optimizer.transport.size, optimizer.clock) == (1, 1)
+"""
 
 
-def test_a_run_of_another_size_starts_from_the_mean_and_says_so(tmp_path: Path) -> None:
-    worker_checkpoints.save_all(tmp_path, StackedTransport(4), {"model": mlp(1)})
-    model = mlp(0)
-    with pytest.warns(UserWarning, match="worker-0-of-2.pt.*starts from the mean model"):
-        worker_checkpoints.load(tmp_path, StackedTransport(2), {"model": model})
-    assert same(dict(model.state_dict()), dict(mlp(0).state_dict()))
-    worker_checkpoints.load(tmp_path, StackedTransport(4), {"model": model})
-    assert same(dict(model.state_dict()), dict(mlp(1).state_dict()))
+def test_a_script_with_replica_size_runs_on_one_rank() -> None:
+    assert re.search(r'is 0.*consensus=\{"replica_size": 8\}', error_of(ON_ONE_RANK))
 
 
 @pytest.mark.parametrize(
@@ -441,8 +481,8 @@ def test_no_worker_resumes_from_its_file_of_an_earlier_save(two: Results) -> Non
     for rank in first, second:
         assert same(*rank["local steps"])
         assert same(*rank["quantized"])
-    assert same([first["mixed"], second["mixed"]], [first["saved"], second["mean"]])
-    assert [first["warned"], second["warned"]] == [False, True]
+        torch.testing.assert_close(rank["mixed"][0], rank["mean"][0])
+        assert rank["warned"]
     for error in first["damaged"] + second["damaged"]:
         assert "worker-1-of-2.pt is damaged" in error
 

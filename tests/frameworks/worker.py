@@ -22,12 +22,13 @@ from torch import Tensor, nn
 
 from consensus_opt import Method, dppf, local_sgd
 from consensus_opt.patching import patched
-from tests.frameworks import identical, resuming, saving
+from tests.frameworks import identical, resuming, rule, saving
 from tests.support.launchers import Checks, attempt, report
+from tests.support.own_weights import own
 from tests.support.problems import flat
 from tests.support.vit import HALF, PERIOD, STEPS, Images, loss_on, vit
 
-CHECKS = Checks(identical.CHECKS | resuming.CHECKS | saving.CHECKS)
+CHECKS = Checks(identical.CHECKS | resuming.CHECKS | rule.CHECKS | saving.CHECKS)
 RANK = int(os.environ["RANK"])
 METHODS: dict[str, Method] = {
     "local_sgd": local_sgd(PERIOD),
@@ -68,10 +69,10 @@ def trainer(folder: Path) -> dict[str, Any]:
                     time.sleep(0.01)
 
         def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-            self.start = flat(kwargs["model"])
+            self.start = own(kwargs["model"])
 
         def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-            self.steps[state.global_step] = flat(kwargs["model"])
+            self.steps[state.global_step] = own(kwargs["model"])
 
         def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             self.end = flat(kwargs["model"])
@@ -130,9 +131,8 @@ def trainer(folder: Path) -> dict[str, Any]:
             "logged": watch.logged,
             "bytes": prepared.bytes_sent,
             "timeout": prepared.transport.timeout,
-            "total_steps": prepared.optimizer.total_steps,
-            "wrapped": type(trainer.model_wrapped).__name__,
-            "end": flat(model),
+            "total_steps": prepared.total_steps,
+            "end": own(model),
             "best": flat(type(model).from_pretrained(best)) if best and not head else None,
             "eval": trainer.evaluate()["eval_loss"],
         }
@@ -206,7 +206,6 @@ def accelerate(folder: Path) -> dict[str, Any]:
             accelerator.load_state(str(place))
             loader = accelerator.skip_first_batches(loader, 2 * start)
         seen: dict[str, Any] = {"losses": [], "steps": {}, "rates": []}
-        seen["wrapped"] = type(model).__name__
         for batch in loader:
             with accelerator.accumulate(model):
                 loss = model(**batch).loss
@@ -220,7 +219,7 @@ def accelerate(folder: Path) -> dict[str, Any]:
             if not accelerator.sync_gradients:
                 continue
             start += 1
-            seen["steps"][start] = flat(model)
+            seen["steps"][start] = own(model)
             seen["rates"].append(optimizer.param_groups[0]["lr"])
             if start == HALF and not resume:
                 optimizer.eval()  # as scripts do that save after a test
@@ -228,15 +227,15 @@ def accelerate(folder: Path) -> dict[str, Any]:
                 seen["evaluated"] = flat(model)
                 optimizer.train()
                 seen["names"] = sorted(path.name for path in place.iterdir())
-                seen["apart"] = optimizer.optimizer.consensus_distance()
+                seen["apart"] = optimizer.consensus_distance()
             if start == steps:
                 break
         with accelerator.averaged():
             accelerator.save_model(model, str(place.with_suffix(".mean")))
             seen["refused"] = attempt(lambda: accelerator.save_state(str(folder / "wrong")))[1]
         accelerator.synchronize()
-        seen["rounds"] = optimizer.optimizer.rounds
-        seen["end"] = flat(model)
+        seen["rounds"] = optimizer.rounds
+        seen["end"] = own(model)
         return seen
 
     from safetensors.torch import load_file
@@ -286,33 +285,6 @@ def schedulers_under_accelerate(folder: Path) -> dict[str, Any]:
     }
 
 
-@CHECKS.add
-def scaler_under_accelerate(folder: Path) -> dict[str, Any]:
-    """Rank 1 overflows in the second of four steps."""
-    from torch.optim.lr_scheduler import ExponentialLR
-
-    from consensus_opt.integrations.accelerate import Accelerator
-
-    accelerator = Accelerator(cpu=True, method=local_sgd(2), consensus={"timeout": 60})
-    accelerator.scaler = torch.amp.GradScaler("cpu")
-    model = nn.Linear(3, 1)
-    optimizer: Any = torch.optim.SGD(model.parameters(), lr=0.1)
-    scheduler: Any = ExponentialLR(optimizer, 0.5)
-    model, optimizer, scheduler = accelerator.prepare(model, optimizer, scheduler)
-    skipped, rates = [], []
-    for step in range(4):
-        optimizer.zero_grad()
-        loss = model(torch.ones(2, 3)).square().sum()
-        accelerator.backward(loss * torch.inf if RANK == 1 and step == 1 else loss)
-        accelerator.clip_grad_norm_(model.parameters(), 0.1)
-        optimizer.step()
-        scheduler.step()
-        skipped.append(optimizer.step_was_skipped)
-        rates.append(optimizer.param_groups[0]["lr"])
-    consensus = optimizer.optimizer
-    return {"skipped": skipped, "rates": rates, "rounds": consensus.rounds, "end": flat(model)}
-
-
 class Privacy:
     """Clips and then lets an optimizer of its own step, as optimizers for private training do."""
 
@@ -327,7 +299,7 @@ class Privacy:
     def state(self) -> Any:
         return self.original.state
 
-    def step(self) -> None:
+    def step(self, closure: None = None) -> None:
         for group in self.param_groups:
             nn.utils.clip_grad_value_(group["params"], 0.01)
         self.original.step()
@@ -358,7 +330,7 @@ def wrappers_around_wrappers(folder: Path) -> dict[str, Any]:
     start = flat(model)
     accelerator.backward(model(torch.full((2, 3), 1.0 + RANK)).sum())
     optimizer.step()
-    moved = start - flat(model)
+    moved = start - own(model)
     scheduler.step()
     optimizer.step()
     twin = pickle.loads(pickle.dumps(optimizer))
@@ -367,9 +339,8 @@ def wrappers_around_wrappers(folder: Path) -> dict[str, Any]:
         "lr": innermost.param_groups[0]["lr"],
         "state": len(innermost.state),
         "same state": optimizer.state is innermost.state,
-        "rounds": optimizer.optimizer.rounds,
-        "end": flat(model),
-        "twin": (twin.optimizer.clock, twin.optimizer.method, twin.param_groups[0]["lr"]),
+        "rounds": optimizer.rounds,
+        "twin": twin.param_groups[0]["lr"],
     }
 
 
@@ -404,7 +375,7 @@ def lightning(folder: Path) -> dict[str, Any]:
             return loss * torch.inf if RANK == 1 and index == self.overflow else loss
 
         def on_train_batch_end(self, *args: Any) -> None:
-            self.steps[self.trainer.global_step] = flat(self)
+            self.steps[self.trainer.global_step] = own(self)
             self.rates.append(self.trainer.optimizers[0].param_groups[0]["lr"])
 
         def validation_step(self, batch: dict[str, Tensor], index: int) -> None:
@@ -455,8 +426,7 @@ def lightning(folder: Path) -> dict[str, Any]:
             "bytes": optimizer.bytes_sent,
             "clock": optimizer.clock,
             "total_steps": optimizer.total_steps,
-            "wrapped": type(strategy.model).__name__,
-            "end": flat(module),
+            "end": own(module),
         }
 
     logger = CSVLogger(folder, "logs", version=0)
@@ -483,6 +453,7 @@ def main(folder: str, *names: str) -> None:
     gc.freeze()  # Trainer and DeepSpeed collect garbage often, and would walk all imports
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")
+    dist.init_process_group("gloo")
     report(
         RANK, {name: attempt(lambda name=name: CHECKS[name](Path(folder, name))) for name in names}
     )

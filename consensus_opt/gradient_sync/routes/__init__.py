@@ -3,11 +3,11 @@
 =======================================  ==============================================
 engine                                   route
 =======================================  ==============================================
-DDP, Trainer, Accelerate and Lightning   ``gradient_sync/routes/ddp.py``
+DDP                                      ``gradient_sync/routes/ddp.py``
 Horovod and MPI                          ``gradient_sync/routes/hooks.py``
 FSDP2                                    ``integrations/fsdp_gradients.py``
 DeepSpeed                                ``integrations/deepspeed/route.py``
-DDP under ``consensus-opt run``          ``prefix/ddp/optimizer.py``
+DDP under the prefix or a framework      ``prefix/ddp/optimizer.py``
 =======================================  ==============================================
 """
 

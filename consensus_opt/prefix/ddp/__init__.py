@@ -19,7 +19,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt.autotune.survey import small_probe
 from consensus_opt.backends.ddp_hook import HOOKS, DDPHook, find_hook
-from consensus_opt.gradient_sync.hook import connected_state, quantized_hook
+from consensus_opt.gradient_sync.hook import QuantizedState, connected_state, quantized_hook
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import patched, wrap
 from consensus_opt.prefix.ddp.start import FirstGradients, unequal
@@ -71,6 +71,8 @@ class PrefixedHook(DDPHook):
         self._chosen: _CommHook | None = None
         self._chosen_for: Options | None = None  # set while it waits for a hidden optimizer
         self._first_gradients: FirstGradients | None = None
+        self._quantized: QuantizedState | None = None
+        self._residuals: dict[str, Any] | None = None
         self._unaveraged = UnaveragedParameters(ddp._module_parameters)
 
     @property
@@ -96,6 +98,28 @@ class PrefixedHook(DDPHook):
         if function in _REPLACEABLE and dist.get_world_size(state) == dist.get_world_size():
             return ""
         return f"in a DDP with a hook of its own; do not register {function.__qualname__}"
+
+    def drop_request(self) -> None:
+        """Go on as if the script had registered no hook."""
+        self._requested = _CommHook(None, _ALL_REDUCE)
+
+    @property
+    def quantizes(self) -> bool:
+        """Whether it has chosen to quantize the gradients without an optimizer, or is about to."""
+        job = self._wrappers.job
+        is_free = not (self.is_adopted or self.obstacle or Connection.is_in_use)
+        return is_free and job.is_on and not job.options.has_local_steps
+
+    def save_residuals(self) -> dict[str, Any] | None:
+        """Return this rank's residuals of those gradients."""
+        return self._residuals if self._quantized is None else self._quantized._exchange.save()
+
+    def load_residuals(self, saved: dict[str, Any] | None) -> None:
+        """Load them, or keep them for the first backward pass."""
+        if self._quantized is None:
+            self._residuals = saved
+        else:
+            self._quantized._exchange.load(saved)
 
     @property
     def obstacle(self) -> str:
@@ -144,6 +168,8 @@ class PrefixedHook(DDPHook):
         """Return the hook that quantizes, or else the script's; collective."""
         job = self._wrappers.job
         self._chosen_for = None
+        if not job.is_on:
+            return self._requested
         if Connection.is_in_use or self._requested.function.__module__.startswith("consensus_opt."):
             job.yield_to_script()
             return self._requested
@@ -163,9 +189,23 @@ class PrefixedHook(DDPHook):
         job.is_handled = True
         replica_size = job.agree_on_replica_size(self.have_met)
         quantized = connected_state(self.ddp(), job.options.method, replica_size, job.sinks())
+        self._quantized = quantized
+        self.load_residuals(self._residuals)
+        self._residuals = None
         connection = quantized._connection
         connection.log.bandwidth = small_probe(connection, self.ddp()._module_parameters)
         return _CommHook(quantized, quantized_hook)
+
+
+def holding(parameters: Sequence[Tensor]) -> list[PrefixedHook]:
+    """Return the hooks of the DDPs that average some of these parameters' gradients."""
+    wanted = set(map(id, parameters))
+    return [
+        each
+        for each in list(HOOKS.values())
+        if isinstance(each, PrefixedHook)
+        and wanted.intersection(map(id, getattr(each.ddp(), "_module_parameters", ())))
+    ]
 
 
 class Wrappers:
@@ -181,16 +221,6 @@ class Wrappers:
         self.constructions = 0
         self.parameters: Any = WeakIdKeyDictionary()
         self._constructed: DDP | None = None  # while its constructor runs
-
-    def holding(self, parameters: Sequence[Tensor]) -> list[PrefixedHook]:
-        """Return the hooks of the DDPs that average some of these parameters' gradients."""
-        wanted = set(map(id, parameters))
-        return [
-            each
-            for each in list(HOOKS.values())
-            if isinstance(each, PrefixedHook)
-            and wanted.intersection(map(id, getattr(each.ddp(), "_module_parameters", ())))
-        ]
 
     def construct(
         self, original: Callable[..., None], ddp: Any, /, *args: Any, **kwargs: Any
@@ -212,8 +242,7 @@ class Wrappers:
         with suppress(RuntimeError):  # DDP's mixed_precision has registered a hook already
             PrefixedHook(self, ddp, have_met)
             self.constructions += 1
-            if self.job.options.has_local_steps:
-                self.parameters.update(dict.fromkeys(ddp._module_parameters))
+            self.parameters.update(dict.fromkeys(ddp._module_parameters))
 
     def pickle(self, original: Callable[..., Any], ddp: Any) -> Any:
         """Return a DDP's state with the script's settings, so that a copy averages gradients."""

@@ -13,11 +13,13 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from consensus_opt.backends import ddp
+from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.route import Route
 from consensus_opt.backends.torch_distributed import TorchTransport
+from consensus_opt.errors import seconds
 from consensus_opt.gradient_sync.ddp import BucketHook
 from consensus_opt.gradient_sync.exchange import Exchange
-from consensus_opt.prefix.ddp import PrefixedHook, Wrappers
+from consensus_opt.prefix.ddp import PrefixedHook, Wrappers, holding
 from consensus_opt.prefix.guarantees.obstacles import JOINS, SHARES_PARAMETERS
 from consensus_opt.prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt.prefix.job import PrefixedJob
@@ -28,7 +30,7 @@ from consensus_opt.transports import HierarchicalTransport, Transport
 
 def adopt(job: PrefixedJob, wrappers: Wrappers, optimizer: Optimizer) -> HiddenOptimizer | None:
     """Return a hidden optimizer if DDP holds some of these parameters; then it is collective."""
-    found = wrappers.holding(Engine(optimizer).parameters())
+    found = holding(Engine(optimizer).parameters())
     if not found:
         return None
     obstacles = [each.obstacle for each in found if each.obstacle]
@@ -45,7 +47,8 @@ def adopt(job: PrefixedJob, wrappers: Wrappers, optimizer: Optimizer) -> HiddenO
             job.fall_back(SHARES_PARAMETERS)
         if not job.options.has_local_steps:
             return None
-    return _OptimizerOfDDP(job, wrappers, optimizer, found)
+    replica_size = job.agree_on_replica_size(any(each.have_met for each in found))
+    return OptimizerOfDDP(job, wrappers, optimizer, found, replica_size)
 
 
 def _holds_same_parameters(
@@ -136,6 +139,10 @@ class _Engine(Engine):
     def route(self, transport: Transport) -> Route:
         return _Route(self, transport, self._group)
 
+    def spell(self, name: str, value: object) -> str:
+        is_of_method = name == "period"
+        return super().spell(name, value) if is_of_method else f'consensus={{"{name}": {value}}}'
+
     def is_private(self, tensor: Tensor) -> bool:
         is_trained = tensor.requires_grad or isinstance(tensor, nn.Parameter)
         return super().is_private(tensor) or (
@@ -143,14 +150,23 @@ class _Engine(Engine):
         )
 
 
-class _OptimizerOfDDP(HiddenOptimizer):
-    """Routes each DDP around its parameters, also those that are built later."""
+class OptimizerOfDDP(HiddenOptimizer):
+    """Routes each DDP around its parameters, also those that are built later.
+
+    The ``options`` are further arguments of ConsensusOptimizer.
+    """
 
     def __init__(
-        self, job: PrefixedJob, wrappers: Wrappers, optimizer: Optimizer, found: list[PrefixedHook]
+        self,
+        job: PrefixedJob,
+        wrappers: Wrappers,
+        optimizer: Optimizer,
+        found: list[PrefixedHook],
+        replica_size: ReplicaSize,
+        timeout: float | None = None,
+        **options: Any,
     ) -> None:
-        replica_size = job.agree_on_replica_size(any(each.have_met for each in found))
-        timeout = ddp.job_timeout(nn.ModuleList(each.ddp() for each in found))
+        timeout = seconds(timeout or ddp.job_timeout(nn.ModuleList(each.ddp() for each in found)))
         workers: Any = ddp.between_workers(None, replica_size, timeout)
         transport: Transport = (
             HierarchicalTransport(*workers.levels()) if workers else TorchTransport(None, timeout)
@@ -158,9 +174,9 @@ class _OptimizerOfDDP(HiddenOptimizer):
         modules = _modules(found)
         model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
         engine = _Engine(optimizer, wrappers, workers.group if workers else None)
-        method = job.given_method
+        options = {"model": model, "transport": transport, "engine": engine} | options
         elapsed = time.perf_counter() - min(each.began for each in found)
-        super().__init__(job, optimizer, method, model=model, transport=transport, engine=engine)
+        super().__init__(job, optimizer, job.given_method, **options)
         self.workers.monitor.began -= elapsed  # the first pass has preceded this optimizer
         self._wrappers = wrappers
         self._constructions = wrappers.constructions
@@ -172,7 +188,7 @@ class _OptimizerOfDDP(HiddenOptimizer):
         workers = self.workers
         if self._constructions != self._wrappers.constructions:
             self._constructions = self._wrappers.constructions
-            found = self._wrappers.holding(workers.engine.parameters())
+            found = holding(workers.engine.parameters())
             rebuilt = [each for each in found if each not in self._route.hooks]
             self._route.add(rebuilt)
             if rebuilt:  # its constructor has given all workers the weights of rank 0

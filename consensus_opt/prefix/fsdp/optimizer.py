@@ -194,6 +194,8 @@ class _QuantizingOptimizer(_OptimizerOfFSDP):
     scheduler holds the original function by then.
     """
 
+    _saves_clock = False
+
     def __init__(self, models: Models, model: nn.Module, engine: FullyShardedEngine) -> None:
         super().__init__(models, model, engine)
         self._open_step: Step | None = None

@@ -13,6 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LambdaLR
 
 from consensus_opt import ConsensusOptimizer, checkpoint
+from consensus_opt.prefix.patches import job_of_process
 from tests.differential.changes.plans import METHODS, MOMENTUM, STEPS, Plan, flat, rate
 from tests.support.problems import batch, loss_of, mlp
 
@@ -264,7 +265,12 @@ class Framework(Training):
     @property
     def options(self) -> dict[str, Any]:
         consensus = {"replica_size": self.plan.replica_size, "timeout": TIMEOUT}
+        consensus["total_steps"] = STEPS + 1  # the last step would average the workers
         return {"method": self.method, "consensus": consensus}
+
+    def values(self) -> Tensor:
+        with job_of_process().script.own_weights():
+            return super().values()
 
 
 class Accelerate(Framework):

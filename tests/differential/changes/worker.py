@@ -44,7 +44,8 @@ def start(engine: str) -> tuple[int, Any]:
 def main(folder: str, cases: list[str]) -> None:
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")
-    warnings.filterwarnings("error", "training goes on without|there is no .*worker")
+    lost_state = "training goes on without|there is no .*worker|not all workers"
+    warnings.filterwarnings("error", lost_state)
     rank, barrier = start(cases[0].partition(":")[0])
     results: dict[str, list[Any]] = {case: [] for case in cases}
     gc.collect()

@@ -1,0 +1,176 @@
+"""The patches of Lightning. The workers' files of ``NAME`` are in the folder ``NAME.workers``."""
+
+import math
+import os
+import secrets
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from consensus_opt.checkpoint.files import allowing_numpy, intact, write
+from consensus_opt.migrations.worker_files import upgrade_lightning_worker
+from consensus_opt.patching import wrap_after_import
+from consensus_opt.prefix.frameworks import marks
+from consensus_opt.prefix.frameworks.worker_files import State, Worker
+from consensus_opt.prefix.job import PrefixedJob
+from consensus_opt.rounds.monitoring.curves import latest_curves
+
+_WORKERS = "consensus_workers"
+"""Key that ties worker files to their checkpoint: its original file name, and a random ID."""
+
+
+def install(job: PrefixedJob) -> None:
+    """Patch Lightning under both of its names, now or when it is imported."""
+
+    def patch(module: str, path: str, around: Callable[..., Any]) -> None:
+        for package in "lightning.pytorch", "pytorch_lightning":
+            wrap_after_import(f"{package}.{module}", path, partial(around, job))
+
+    patch("strategies.strategy", "Strategy.on_train_start", _begin_loop)
+    patch("strategies.strategy", "Strategy.on_validation_start", _validate)
+    patch("loops.fit_loop", "_FitLoop.on_run_end", _end_loop)  # before the callbacks
+    logger = "trainer.connectors.logger_connector.logger_connector"
+    patch(logger, "_LoggerConnector.update_train_step_metrics", _log)
+    patch("trainer.trainer", "Trainer.save_checkpoint", _begin_save)
+    patch("strategies.strategy", "Strategy.save_checkpoint", _save)
+    patch("strategies.strategy", "Strategy.remove_checkpoint", _remove)
+    patch("strategies.strategy", "Strategy.load_checkpoint", _read)
+    patch("strategies.strategy", "Strategy.load_optimizer_state_dict", _load)
+
+
+# ---------------------------------------------------------------------- the loop
+
+
+def _begin_loop(job: PrefixedJob, original: Any, strategy: Any) -> None:
+    """Convert Lightning's numbers: ``global_step`` adds up the steps of all optimizers."""
+    trainer = strategy.lightning_module.trainer
+    optimizers = max(1, len(strategy.optimizers))
+    total = trainer.estimated_stepping_batches
+    if trainer.max_steps > 0:
+        total = min(total, math.ceil(trainer.max_steps / optimizers))
+    done = trainer.global_step
+    if optimizers > 1:
+        done = trainer.fit_loop.epoch_loop._batches_that_stepped
+    job.serving(strategy).begin_loop(done, total)
+    original(strategy)
+
+
+def _validate(job: PrefixedJob, original: Any, strategy: Any) -> None:
+    if strategy.lightning_module.trainer.world_size > 1:  # rank 0 may run a Trainer of its own
+        job.serving(strategy).evaluate()
+    original(strategy)
+
+
+def _end_loop(job: PrefixedJob, original: Any, loop: Any) -> Any:
+    job.serving(loop.trainer.strategy).training.end_loop()
+    return original(loop)
+
+
+def _log(job: PrefixedJob, original: Any, connector: Any) -> None:
+    original(connector)
+    trainer = connector.trainer
+    is_due = connector.should_update_logs and not trainer.fit_loop._should_accumulate()
+    if trainer.loggers and is_due and job.serving(trainer.strategy).is_on:
+        connector.log_metrics(latest_curves(len(trainer.optimizers)))
+
+
+# ---------------------------------------------------------------------- checkpoints
+
+
+def _worker_of(job: PrefixedJob, strategy: Any) -> Worker:
+    """An unedited script's own plugin for checkpoints may not expect further files."""
+    serving = job.serving(strategy)
+    has_peers = getattr(strategy, "world_size", 1) > 1 and strategy.lightning_module is not None
+    has_files = has_peers and not (serving is job and _has_plugin(strategy))
+    return Worker(serving, [strategy.lightning_module] if has_files else [], strategy.optimizers)
+
+
+def _has_plugin(strategy: Any) -> bool:
+    return type(strategy.checkpoint_io).__name__ != "TorchCheckpointIO"
+
+
+def _is_plain_file(strategy: Any, path: str) -> bool:
+    """Tell whether neither a plugin nor a remote file system stores this file."""
+    return not _has_plugin(strategy) and "://" not in path
+
+
+def _begin_save(job: PrefixedJob, original: Any, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    _worker_of(job, trainer.strategy).begin_save()
+    return original(trainer, *args, **kwargs)
+
+
+def _save(
+    job: PrefixedJob,
+    original: Any,
+    strategy: Any,
+    checkpoint: State,
+    filepath: Any,
+    storage_options: Any = None,
+) -> None:
+    """Save the workers first, so that their failure leaves an earlier checkpoint alone."""
+
+    def write_file(state: State) -> None:
+        file = f"{path}.workers/{worker.file.name}"
+        if _is_plain_file(strategy, file):
+            os.makedirs(os.path.dirname(file), exist_ok=True)
+            write(file, state)
+        else:
+            strategy.checkpoint_io.save_checkpoint(state, file, storage_options)
+
+    worker = _worker_of(job, strategy)
+    if "optimizer_states" in checkpoint and worker.has_own_state:
+        # The path may contain a metric that differs between ranks.
+        path, save_id = strategy.broadcast((os.path.expanduser(filepath), secrets.token_hex(8)))
+        if worker.differs:
+            mark = {_WORKERS: [os.path.basename(path), save_id]}
+            checkpoint = {**checkpoint, **mark}
+        else:  # the checkpoint of identical workers stays as it is
+            mark = marks.of_weights([strategy.lightning_module])
+        worker.save(f"{path}.workers", mark, write_file, is_collective=True)
+        if strategy.is_global_zero:  # the checkpoint holds views of the weights
+            job.script.show(lambda _: True)
+    original(strategy, checkpoint, filepath, storage_options)
+
+
+def _remove(job: PrefixedJob, original: Any, strategy: Any, filepath: Any) -> None:
+    original(strategy, filepath)
+    if _worker_of(job, strategy).has_own_state:
+        original(strategy, f"{filepath}.workers")
+
+
+def _read(
+    _: PrefixedJob, original: Any, strategy: Any, checkpoint_path: Any, *args: Any, **kwargs: Any
+) -> Any:
+    """Read a checkpoint, and remember how, because the worker's file may hold the same objects."""
+    strategy.consensus_read = kwargs
+    if not _has_plugin(strategy) and os.path.isfile(str(checkpoint_path)):
+        intact(Path(checkpoint_path), with_tensors=False)
+    with allowing_numpy():
+        return original(strategy, checkpoint_path, *args, **kwargs)
+
+
+def _load(job: PrefixedJob, original: Any, strategy: Any, checkpoint: Mapping[str, Any]) -> None:
+    original(strategy, checkpoint)
+    worker = _worker_of(job, strategy)
+    worker.adopt_resumed()
+    if worker.has_own_state:
+        given = strategy.broadcast(os.path.expanduser(strategy.lightning_module.trainer.ckpt_path))
+        find = partial(_find_file, strategy, given, worker.file.name, checkpoint.get(_WORKERS))
+        worker.load(Path(f"{given}.workers"), find, strict=strategy.lightning_module.strict_loading)
+
+
+def _find_file(strategy: Any, given: str, name: str, saved_as: list[str] | None) -> State | None:
+    """Read a worker's file, also for a link to the checkpoint or a renamed copy of it."""
+    options = getattr(strategy, "consensus_read", {})
+    paths = [os.path.realpath(given), given] if os.path.islink(given) else [given]
+    if saved_as is not None:
+        paths += [os.path.join(os.path.dirname(path), saved_as[0]) for path in paths]
+    for file in (f"{path}.workers/{name}" for path in dict.fromkeys(paths)):
+        with suppress(FileNotFoundError), allowing_numpy():
+            found = str(intact(Path(file))) if _is_plain_file(strategy, file) else file
+            state: State = strategy.checkpoint_io.load_checkpoint(found, **options)
+            if state.get(_WORKERS) == saved_as:
+                return upgrade_lightning_worker(state)
+    return None

@@ -1,0 +1,157 @@
+"""How ``ConsensusTrainer``, our ``Accelerator`` and ``ConsensusStrategy`` switch the prefix on.
+
+Under DDP each has a job of its own, so that whatever else the process trains stays as it is. Its
+optimizers are adopted ahead of their first step, because the script may call their methods.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+from numbers import Integral
+from typing import Any
+from weakref import ref
+
+import torch.distributed as dist
+
+from consensus_opt.backends.replica_size import ranks_per_worker
+from consensus_opt.log import warn
+from consensus_opt.methods import Method
+from consensus_opt.methods.description.calls import as_call
+from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.optimizer.connection import Connection
+from consensus_opt.patching import patched, wrap
+from consensus_opt.prefix import patches
+from consensus_opt.prefix.ddp import holding
+from consensus_opt.prefix.ddp.optimizer import OptimizerOfDDP
+from consensus_opt.prefix.hidden_optimizer import STEPS, HiddenOptimizer
+from consensus_opt.prefix.job import PrefixedJob
+from consensus_opt.prefix.models import find_model
+from consensus_opt.prefix.options import Options
+from consensus_opt.rounds.broadcast import Broadcast
+from consensus_opt.rounds.engine import Engine
+
+_OF_COMMAND = {"replica_size", "total_steps"}
+
+
+def switch_on_for_deepspeed() -> None:
+    """Let the frameworks log our curves and stop together; the engine itself runs the method."""
+    patches.patch_frameworks(patches.job_of_process())
+
+
+def switch_on_for_fsdp(method: Method, consensus: Mapping[str, Any]) -> None:
+    """Patch this process as ``consensus-opt run`` would with these options."""
+    if others := sorted(consensus.keys() - _OF_COMMAND):
+        raise ValueError(
+            f'consensus has {others}, and under FSDP2 takes only "replica_size" and "total_steps"; '
+            "leave the others out"
+        )
+    patches.switch_on(_options(method, consensus, may_change=False))
+
+
+def _options(method: Method, consensus: Mapping[str, Any], may_change: bool) -> Options:
+    size, steps = consensus.get("replica_size"), consensus.get("total_steps")
+    ranks = dist.get_world_size() if dist.is_initialized() else 1
+    if ranks == 1 and isinstance(size, Integral) and int(size) > 1:
+        size = None  # a script for a cluster is tried on one rank
+    if size is not None:
+        size = ranks_per_worker(size, ranks, 'consensus={"replica_size": {}}')
+    text = f"replica-size={size},method={as_call(method)},total-steps={steps}"
+    return Options(text, method, size, steps, records=None, may_change=may_change)
+
+
+class JobOfClass(PrefixedJob):
+    """The job of one of these objects under DDP. Make it before the framework makes its DDP.
+
+    Args:
+        method: None if the script wraps its optimizers itself.
+        consensus: Further arguments of ConsensusOptimizer.
+    """
+
+    def __init__(self, method: Method | None, consensus: Mapping[str, Any]) -> None:
+        self._of_process = process = patches.job_of_process()
+        options = _options(method or process.options.method, consensus, may_change=True)
+        super().__init__(options, process.script)
+        self.is_on = True
+        self._method = method
+        further = {name: value for name, value in consensus.items() if name != "replica_size"}
+        self._arguments: dict[str, Any] = {"broadcast": Broadcast.DEFAULT} | further
+        self._wrappers = patches.patch_ddp(process)
+        patches.patch_for_local_steps(process)
+
+    def making_ddp(self) -> AbstractContextManager[None]:
+        """Return a block in which DDP's constructor obeys ``"broadcast": False``."""
+        skip = {} if self._arguments["broadcast"] else {"_broadcast_coalesced": lambda *_: None}
+        return patched(dist, **skip)
+
+    def adopt(self, optimizer: Any) -> ConsensusOptimizer:
+        """Return the optimizer that takes this one's steps; collective the first time."""
+        STEPS.assign(optimizer, self._adopt)
+        adopted: ConsensusOptimizer = STEPS.hidden_of(optimizer)
+        return adopted
+
+    def _adopt(self, optimizer: Any) -> ConsensusOptimizer:
+        self._of_process.yield_to_script()
+        is_wrapped = isinstance(optimizer, ConsensusOptimizer)
+        size = self.options.replica_size
+        if (size or 1) > 1 and (is_wrapped or self._arguments.get("transport") is not None):
+            raise ValueError(
+                "replica_size decides which ranks are workers, and so does a transport= or a "
+                "ConsensusOptimizer that you made; pass the plain optimizer, and no transport"
+            )
+        Connection.is_in_use = False  # the prefix need not yield to an optimizer that it follows
+        if is_wrapped:
+            self.training.total_steps = self.training.total_steps or optimizer.total_steps
+            self.follow(optimizer)
+        adopted = optimizer if is_wrapped else self._hide(optimizer, size)
+        if adopted in self.followers:
+            adopted.mean_model.around = partial(self._without_common_model, ref(adopted))
+            wrap(adopted, "set_method", partial(self._set_method, adopted))
+        return adopted
+
+    def _hide(self, optimizer: Any, size: int | None) -> HiddenOptimizer:
+        method: Any = self._method
+        parameters = Engine(optimizer).parameters()
+        found = holding(parameters)
+        if not found:  # there is one rank, or the script prepares its model later
+            options = {"model": find_model(parameters), "replica_size": size} | self._arguments
+            return HiddenOptimizer(self, optimizer, method, **options)
+        for hook in filter(lambda each: each.obstacle, found):
+            hook.drop_request()
+            warn(
+                "DDP's communication hook is not used, because the method decides what is sent; "
+                "leave it out, and if it took a sum, multiply the loss by the number of ranks",
+                stacklevel=2,
+            )
+        return OptimizerOfDDP(self, self._wrappers, optimizer, found, size, **self._arguments)
+
+    def begin_loop(self, done: int, total: float) -> None:
+        """Set ``total_steps`` at once, because a callback may change to a method that needs it."""
+        super().begin_loop(done, total)
+        for optimizer in list(self.followers):
+            if (last_step := self.training.last_step(optimizer)) is not None:
+                optimizer.total_steps = last_step
+
+    # ------------------------------------------------------------------ the script's own calls
+
+    def _set_method(self, optimizer: ConsensusOptimizer, original: Any, method: Method) -> None:
+        keeper = optimizer.workers.keeper
+        with self.script.own_weights():
+            original(method)
+            self.followers[optimizer]().after_choice(optimizer, keeper)
+        self.resume_watch(optimizer.models)
+
+    @contextmanager
+    def _without_common_model(self, optimizer: Any, is_permanent: bool) -> Iterator[None]:
+        """Surround the optimizer's own mean model, which must not be taken for a script's write."""
+        supervisor = self.followers[optimizer()]().supervisor
+        if supervisor is None or not supervisor.common_model.is_available:
+            yield
+            return
+        self.script.hide()
+        supervisor.common_model.forget()
+        yield
+        if is_permanent:
+            supervisor.common_model.note_equal()
+        else:
+            supervisor.common_model.renew(optimizer().workers, supervisor.steps_taken)
+        self.resume_watch(optimizer().models)

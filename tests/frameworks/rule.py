@@ -1,0 +1,122 @@
+"""Checks of ``worker.py``'s job: our classes keep the prefix's rule, and their own arguments."""
+
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from consensus_opt import ConsensusOptimizer, gossip_sgd, local_sgd
+from consensus_opt.integrations.accelerate import Accelerator
+from consensus_opt.prefix.hidden_optimizer import STEPS
+from tests.frameworks.identical import others_wait
+from tests.frameworks.loops import LOOPS, SAVED, Net, saved_weight, sgd
+from tests.support.launchers import Checks
+from tests.support.own_weights import own
+from tests.support.problems import loss_of, mlp
+from tests.support.vit import PERIOD
+
+CHECKS = Checks()
+
+
+def rule(name: str, folder: Path) -> dict[str, Any]:
+    """After each step the script masks a row. After the third it reads, first on rank 0 alone."""
+    model, seen = Net(), {}
+
+    class Script(torch.optim.lr_scheduler.LambdaLR):
+        """Each framework calls a scheduler between two steps."""
+
+        def step(self, *args: Any) -> None:
+            super().step(*args)
+            model.head.weight.data[0] = 0
+            if self.last_epoch != 3:
+                return
+            with others_wait() as is_first:
+                if is_first:
+                    seen["read alone"] = model.state_dict()["head.weight"].clone()
+            seen["read"] = model.head.weight.detach().clone()
+            seen["own"] = own(model.head).view(3, 5)
+            seen["rounds"] = STEPS.hidden_of(self.optimizer).rounds
+
+    def optimizers(trained: list[Tensor]) -> tuple[Any, Any]:
+        optimizer = torch.optim.SGD(trained, 0.05)
+        return optimizer, Script(optimizer, lambda step: 1.0)
+
+    model.optimizers = optimizers
+    LOOPS[name](model, folder, method=local_sgd(5))
+    return seen
+
+
+CHECKS.update({f"rule_{name}": partial(rule, name) for name in LOOPS})
+
+
+@CHECKS.add
+def falls_back(folder: Path) -> tuple[str, Tensor]:
+    """Each rank writes other values after its steps; return the last method and weights."""
+    accelerator, model = Accelerator(cpu=True, method=local_sgd(99)), mlp(0)
+    called, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1))
+    for step in range(24):
+        optimizer.zero_grad()
+        accelerator.backward(loss_of(called, dist.get_rank(), step))
+        optimizer.step()
+        if step < 2:
+            model[0].weight.data.add_(dist.get_rank())
+    return optimizer.method.name, own(model)
+
+
+@CHECKS.add
+def gossip(folder: Path) -> dict[str, Any]:
+    """It has no common model, and needs no ``total_steps``."""
+    found = {}
+    for name, loop in LOOPS.items():
+        train = partial(loop, method=gossip_sgd("ring", period=PERIOD))
+        whole = train(Net(), folder / name)
+        dist.barrier()
+        again = train(Net(), folder / "again", str(folder / name / SAVED))
+        found[name] = {"whole": whole, "again": again, "saved": saved_weight(folder / name / SAVED)}
+    return found
+
+
+@CHECKS.add
+def own_wrapper(folder: Path) -> dict[str, Any]:
+    def train(*given: Any) -> Any:
+        def optimizers(trained: list[Tensor]) -> tuple[Any, Any]:
+            inner, _ = sgd(SimpleNamespace(parameters=lambda: trained))
+            optimizer = ConsensusOptimizer(inner, local_sgd(PERIOD), model=model)
+            return optimizer, torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1.0)
+
+        model = Net()
+        model.optimizers = optimizers
+        return LOOPS["lightning"](model, *given, method=None)
+
+    return {"whole": train(folder), "again": train(folder / "again", str(folder / SAVED))}
+
+
+@CHECKS.add
+def own_starts(folder: Path) -> Tensor:
+    accelerator = Accelerator(cpu=True, method=local_sgd(PERIOD), consensus={"broadcast": False})
+    model = mlp(dist.get_rank())
+    accelerator.prepare(model, torch.optim.SGD(model.parameters()))
+    return own(model)
+
+
+@CHECKS.add
+def own_hook(folder: Path) -> Tensor:
+    """Return the weights after a step, which the script's hook would have kept equal."""
+
+    def summing(_: Any, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
+        future = dist.all_reduce(bucket.buffer(), async_op=True).get_future()
+        return future.then(lambda done: done.value()[0])
+
+    accelerator = Accelerator(cpu=True, method=local_sgd(PERIOD))
+    model: nn.Module = accelerator.prepare(mlp(0))
+    model.register_comm_hook(None, summing)
+    with pytest.warns(UserWarning, match="communication hook is not used.*leave it out"):
+        optimizer = accelerator.prepare(torch.optim.SGD(model.parameters(), 0.1))
+    accelerator.backward(loss_of(model, dist.get_rank(), 0))
+    optimizer.step()
+    return own(model)

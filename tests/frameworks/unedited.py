@@ -1,0 +1,42 @@
+"""The loops with the frameworks' own classes, for ``consensus-opt run``; it takes a folder."""
+
+import shutil
+import sys
+import warnings
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from tests.frameworks.loops import LOOPS, SAVED, Net, saved_weight
+from tests.support.streamed import adamw
+
+
+def train(name: str, folder: Path, resume: Path | None = None) -> Any:
+    model = Net()
+    model.optimizers = adamw
+    seen = LOOPS[name](model, folder, resume and str(resume))
+    dist.barrier()
+    return seen
+
+
+def resumes(name: str, folder: Path) -> dict[str, Any]:
+    """Train, resume, and resume again after the file of one worker was lost."""
+    saved = folder / SAVED
+    found = {"whole": train(name, folder), "again": train(name, folder / "again", saved)}
+    if dist.get_rank() == 0:
+        (lost,) = folder.glob(f"{SAVED}*/worker-1-of-2.pt")
+        shutil.move(lost, folder / "lost")
+    dist.barrier()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        found["without"] = train(name, folder / "without", saved)
+    found["warned"] = any("not all workers" in str(each.message) for each in caught)
+    return found | {"saved": saved_weight(saved)}
+
+
+if __name__ == "__main__":
+    dist.init_process_group("gloo")
+    found = {name: resumes(name, Path(sys.argv[1], name)) for name in LOOPS}
+    torch.save(found, Path(sys.argv[1], f"{dist.get_rank()}.pt"))
