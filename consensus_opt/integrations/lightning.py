@@ -68,7 +68,7 @@ class ConsensusStrategy(DDPStrategy):
             yield
 
 
-class _Optimizer(ObjectProxy):
+class _Optimizer(ObjectProxy):  # type: ignore[type-arg]
     """The module's optimizer, with the public attributes that only its ConsensusOptimizer has."""
 
     def __init__(self, optimizer: Any, consensus: ConsensusOptimizer) -> None:

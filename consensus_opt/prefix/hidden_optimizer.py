@@ -8,6 +8,7 @@ not call ``step()`` on a rank that overflows, for which the other ranks wait in 
 """
 
 import threading
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -44,7 +45,8 @@ class HiddenOptimizer(ConsensusOptimizer):
     ) -> None:
         carried = state_dicts.take_carried(optimizer)
         job.script.find_views(Engine(optimizer).parameters())
-        super().__init__(optimizer, method, **{"broadcast": False} | options)
+        options.setdefault("broadcast", False)
+        super().__init__(optimizer, method, **options)
         self._load(carried)
         self.workers.keeper.expect_averaged_gradients()
         if self._saves_clock:
@@ -60,8 +62,11 @@ class HiddenOptimizer(ConsensusOptimizer):
         self._load(state_dicts.take_carried(optimizer))
 
     def _load(self, carried: dict[str, Any] | None) -> None:
+        """Do not warn of the tensors that this text never has; a worker's file may bring them."""
         if carried is not None:
-            self.load_state_dict({state_dicts.KEY: carried})
+            with warnings.catch_warnings():
+                warnings.filterwarnings("ignore", "training goes on without")
+                self.load_state_dict({state_dicts.KEY: carried})
 
     def step_scaled(self, scaling: dict[str, Any], /, *args: Any, **kwargs: Any) -> Any:
         """Take a step with the attributes that ``GradScaler`` would have set on this optimizer."""

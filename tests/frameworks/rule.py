@@ -59,7 +59,7 @@ def falls_back(folder: Path) -> tuple[str, Tensor]:
     """Each rank writes other values after its steps; return the last method and weights."""
     accelerator, model = Accelerator(cpu=True, method=local_sgd(99)), mlp(0)
     called, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1))
-    for step in range(24):
+    for step in range(40):
         optimizer.zero_grad()
         accelerator.backward(loss_of(called, dist.get_rank(), step))
         optimizer.step()

@@ -70,7 +70,7 @@ def test_each_worker_has_one_file_and_its_size_divides_the_ranks(four: Any, name
 @pytest.mark.parametrize("name", FRAMEWORKS)
 @needs("node_{name}")
 def test_a_node_is_a_worker_whose_groups_have_the_jobs_timeout(four: Any, name: str) -> None:
-    sizes = (4, 1) if name == "lightning" else (2,)
+    sizes = (4, 1) if name == "lightning" else (2, 4)  # the guarantees reach all ranks
     assert results(four, f"node_{name}") == [{(size, 1.0) for size in sizes}] * 4
 
 

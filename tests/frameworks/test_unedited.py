@@ -45,6 +45,11 @@ def test_without_one_file_all_workers_resume_from_the_common_model(job: Any, nam
         assert found["warned"] == differs
 
 
+def test_weights_that_the_user_has_replaced_win_over_the_workers_files(job: Any) -> None:
+    for rank in job[2]:
+        assert torch.equal(rank["edited"]["weights"][0], torch.ones(3, 5))
+
+
 def test_no_file_needs_the_package(job: Any) -> None:
     folder: Path = job[1]
     files = [each for each in folder.rglob("*") if each.is_file()]

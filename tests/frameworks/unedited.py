@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from safetensors.torch import load, save_file
 
 from tests.frameworks.loops import LOOPS, SAVED, Net, saved_weight
 from tests.support.streamed import adamw
@@ -36,7 +37,18 @@ def resumes(name: str, folder: Path) -> dict[str, Any]:
     return found | {"saved": saved_weight(saved)}
 
 
+def edited(folder: Path) -> Any:
+    """Resume after the user has replaced the weights in Trainer's checkpoint."""
+    train("trainer", folder)
+    if dist.get_rank() == 0:
+        file = folder / SAVED / "model.safetensors"
+        save_file(load(file.read_bytes()) | {"head.weight": torch.ones(3, 5)}, file)
+    dist.barrier()
+    return train("trainer", folder / "again", folder / SAVED)
+
+
 if __name__ == "__main__":
     dist.init_process_group("gloo")
     found = {name: resumes(name, Path(sys.argv[1], name)) for name in LOOPS}
+    found["edited"] = edited(Path(sys.argv[1], "edited"))
     torch.save(found, Path(sys.argv[1], f"{dist.get_rank()}.pt"))

@@ -12,7 +12,6 @@ from typing import Any
 from consensus_opt.checkpoint.files import allowing_numpy, intact, write
 from consensus_opt.migrations.worker_files import upgrade_lightning_worker
 from consensus_opt.patching import wrap_after_import
-from consensus_opt.prefix.frameworks import marks
 from consensus_opt.prefix.frameworks.worker_files import State, Worker
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.rounds.monitoring.curves import latest_curves
@@ -123,14 +122,10 @@ def _save(
     if "optimizer_states" in checkpoint and worker.has_own_state:
         # The path may contain a metric that differs between ranks.
         path, save_id = strategy.broadcast((os.path.expanduser(filepath), secrets.token_hex(8)))
-        if worker.differs:
-            mark = {_WORKERS: [os.path.basename(path), save_id]}
-            checkpoint = {**checkpoint, **mark}
-        else:  # the checkpoint of identical workers stays as it is
-            mark = marks.of_weights([strategy.lightning_module])
+        # The checkpoint of identical workers stays as it is.
+        mark = {_WORKERS: [os.path.basename(path), save_id]} if worker.differs else {}
+        checkpoint = {**checkpoint, **mark}
         worker.save(f"{path}.workers", mark, write_file, is_collective=True)
-        if strategy.is_global_zero:  # the checkpoint holds views of the weights
-            job.script.show(lambda _: True)
     original(strategy, checkpoint, filepath, storage_options)
 
 

@@ -7,7 +7,8 @@ file records what they held:
 - Workers that save together do so after the framework. They share a mark, and record a digest of
   the framework's optimizer file.
 - Others send no message, and that file may not be written yet. They record digests of the common
-  model's trained weights, which the framework restores.
+  model's trained weights, which the framework restores. Rank 0 always does, because a user may
+  replace those weights.
 """
 
 import hashlib
@@ -40,14 +41,14 @@ def of_save(folder: Path, transport: Transport) -> dict[str, Any]:
 
 
 def of_weights(models: Iterable[nn.Module]) -> dict[str, Any]:
-    """Return the marks of a worker that saves by itself."""
+    """Return the digests of the common model."""
     return {_WEIGHTS: list(map(_digest, _trained(models)))}
 
 
 def is_of_other_save(state: dict[str, Any], folder: Path, models: Iterable[nn.Module]) -> bool:
     """Compare a worker's file with the framework's, which may not hold all of the weights."""
-    if _BESIDE in state:
-        return _file_digest(folder) not in (_ABSENT, *state[_BESIDE])
+    if _BESIDE in state and _file_digest(folder) not in (_ABSENT, *state[_BESIDE]):
+        return True
     recorded = state.get(_WEIGHTS, [])
     present = set(map(_digest, _trained(models))) if recorded else set()
     return 2 * sum(digest in present for digest in recorded) < len(recorded)

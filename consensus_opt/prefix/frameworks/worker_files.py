@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
@@ -113,22 +114,20 @@ class Worker:
                 if not file.match(f"*-of-{self.file.total}.pt"):  # left by a run of another size
                     file.unlink(missing_ok=True)
 
-        if not self.has_own_state:
-            return
-        if is_collective and self.differs:
-            self.save(folder, marks.of_save(folder, self._peers()), write_file, is_collective)
-            return
-        is_gossip = any(each.method.topology is not None for each in self._differing)
-        has_saved_weights = dist.get_rank() == 0 or not is_gossip
-        mark = marks.of_weights(self._models.values()) if has_saved_weights else {}
-        self.save(folder, mark, write_file, is_collective)
-        self._job.script.show(lambda _: True)  # the script may hold a state dict
+        if self.has_own_state:
+            mark = marks.of_save(folder, self._peers()) if is_collective and self.differs else {}
+            self.save(folder, mark, write_file, is_collective)
 
     def save(
         self, place: object, state: State, write_file: Callable[[State], None], is_collective: bool
     ) -> None:
         """Add all parts to the marks in ``state``, and write it. If collective, all fail alike."""
         writers = self._peers() if is_collective else SoloTransport()
+        models = list(self._models.values())
+        is_gossip = any(each.method.topology is not None for each in self._differing)
+        reads_common_model = dist.get_rank() == 0 or not (state or is_gossip)
+        if reads_common_model:
+            state |= marks.of_weights(models)
         with self._job.script.own_weights():
             state |= {key: self._of_model(each) for key, each in self._models.items()}
             state |= {key: self._of_optimizer(each) for key, each in self._optimizers.items()}
@@ -136,7 +135,9 @@ class Worker:
             with raise_on_all_ranks(writers, f"write {place}"):
                 if self.file.is_writer:
                     write_file(state)
-        self._job.resume_watch(list(self._models.values()))
+        self._job.resume_watch(models)
+        if reads_common_model:  # the framework or the script may hold a state dict of views
+            self._job.script.show(lambda _: True)
 
     def _of_optimizer(self, optimizer: ConsensusOptimizer) -> State:
         state = optimizer.state_dict()
@@ -148,7 +149,7 @@ class Worker:
             state = {name: state[name] for name in _local_names(model)}
         keep: list[Tensor] = [each for each in model.buffers() if each.is_floating_point()]
         keep += [p for p in model.parameters() if p.requires_grad or hasattr(p, "_ddp_ignored")]
-        keep += [p for each in self._differing for p in each.state if isinstance(p, Tensor)]
+        keep += filter(torch.is_tensor, (p for each in self._differing for p in each.state))
         return model_state.omit(state, model_state.common(state, SoloTransport(), keep))
 
     # ------------------------------------------------------------------ loading
@@ -221,7 +222,12 @@ class Worker:
             else:
                 _load_local_tensors(model, state[key])
         for key, optimizer in self._optimizers.items():
+            rates = [
+                {"lr": group["lr"]} if "lr" in group else {} for group in optimizer.param_groups
+            ]
             optimizer.load_state_dict(state[key])
+            for group, rate in zip(optimizer.param_groups, rates, strict=True):
+                group.update(rate)  # a script may have changed it in the framework's checkpoint
         for key, hook in self._hooks.items():
             hook.load_residuals(state[key])
 
