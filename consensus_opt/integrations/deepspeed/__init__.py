@@ -20,7 +20,10 @@ from consensus_opt.backends.detect import refuse_to_train_alone
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.integrations.deepspeed import config as configuration
 from consensus_opt.integrations.deepspeed import library, patches
-from consensus_opt.integrations.deepspeed.checkpoints import keep_checkpoints, saved_mean
+from consensus_opt.integrations.deepspeed.checkpoints import keep_checkpoints
+from consensus_opt.integrations.deepspeed.checkpoints.saved_mean import (
+    mean_state_dict as mean_state_dict,
+)
 from consensus_opt.integrations.deepspeed.gradients import bucket_size
 from consensus_opt.integrations.deepspeed.optimizer import EngineOptimizer as EngineOptimizer
 from consensus_opt.integrations.deepspeed.replica import Replica
@@ -28,7 +31,6 @@ from consensus_opt.log import warn
 from consensus_opt.optimizer.schedulers import scheduled_steps
 from consensus_opt.patching import patched
 
-mean_state_dict = saved_mean.mean_state_dict
 _ATTRIBUTE = "_consensus_opt"
 
 
