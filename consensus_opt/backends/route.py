@@ -1,10 +1,9 @@
 """The gradient route: the one object of an optimizer that decides which ranks average gradients.
 
-``gradient_sync/routes/__init__.py`` chooses the route for an engine, and says where each one is.
+``gradient_sync/routes/__init__.py`` chooses the route for an engine.
 """
 
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from torch import Tensor
@@ -66,10 +65,6 @@ class Route:
         """Open the connections that the setting needs, and close the others; collective."""
 
     # ------------------------------------------------------------------ around a step
-
-    def no_sync(self) -> AbstractContextManager[Any]:
-        """Return a block for backward passes that only accumulate, where there is no DDP."""
-        return nullcontext()
 
     def gradients(self, parameters: Iterable[Tensor]) -> list[Tensor]:
         """Return the values from which this rank would compute the update of these parameters."""

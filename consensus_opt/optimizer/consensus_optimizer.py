@@ -61,6 +61,16 @@ _LEFT_APART = (
 )
 
 
+class _OfInner:
+    """An attribute of the inner optimizer. Lightning looks for it without ``__getattr__``."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, optimizer: Any, _: object) -> Any:
+        return getattr(optimizer._inner, self._name)
+
+
 class ConsensusOptimizer(torch.optim.Optimizer):
     """Wraps an optimizer so that its worker sends few bits to the other workers.
 
@@ -101,6 +111,9 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         RankMismatchError: On every rank, if ranks differ in method or parameters.
     """
 
+    param_groups: Any = _OfInner("param_groups")
+    state: Any = _OfInner("state")
+    defaults: Any = _OfInner("defaults")
     workers: Workers
     mean_model: MeanModel
     _is_scripts_own = True  # False if the prefix has made it, so that a DDP still gets the hook
@@ -183,7 +196,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
     ) -> None:
         super().__init__(optimizer.param_groups, getattr(optimizer, "defaults", {}))
         for name in ("param_groups", "state", "defaults"):
-            if hasattr(optimizer, name):  # __getattr__ finds those of the inner optimizer (C5)
+            if hasattr(optimizer, name):  # then they are looked up there each time (C5)
                 delattr(self, name)
         self._inner = optimizer
         self._is_stepping = False

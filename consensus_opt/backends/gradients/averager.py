@@ -109,7 +109,6 @@ class GradientAverager:
         self._last: set[Tensor] | None = None  # what the last pass has averaged
         self._call: Call | None = None  # the call in which this rank waits for the others
         self._skips_synchronize = False
-        self._only_accumulates = False
         self._has_data = True  # False while this rank has joined
         self._begin_step()
         self._parameters()
@@ -168,8 +167,7 @@ class GradientAverager:
                 after_node(self._start_complete_buckets)  # the script's hooks may change it yet
 
     def _is_last(self, passes: int) -> bool:
-        is_due = passes >= self._passes_per_step or self._optimizer._is_stepping
-        return is_due and not self._only_accumulates
+        return passes >= self._passes_per_step or bool(self._optimizer._is_stepping)
 
     @property
     def _passes_per_step(self) -> int:
@@ -208,10 +206,6 @@ class GradientAverager:
     def skip_synchronize(self) -> AbstractContextManager[None]:
         """Let ``step()`` trust what all ranks have written in place after ``synchronize()``."""
         return patched(self, _skips_synchronize=True)
-
-    def no_sync(self) -> AbstractContextManager[None]:
-        """Let the backward passes in a block only accumulate, as DDP's ``no_sync()`` does."""
-        return patched(self, _only_accumulates=True)
 
     def _before_step(self, optimizer: Any, *_: Any) -> None:
         if self._passes and self._is_pending and "found_inf" in vars(optimizer):

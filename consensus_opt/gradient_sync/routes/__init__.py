@@ -1,15 +1,4 @@
-"""Chooses the gradient route of an optimizer. ``backends/route.py`` has the interface.
-
-=======================================  ==============================================
-engine                                   route
-=======================================  ==============================================
-DDP                                      ``gradient_sync/routes/ddp.py``
-Horovod and MPI                          ``gradient_sync/routes/hooks.py``
-FSDP2                                    ``integrations/fsdp_gradients.py``
-DeepSpeed                                ``integrations/deepspeed/route.py``
-DDP under the prefix or a framework      ``prefix/ddp/optimizer.py``
-=======================================  ==============================================
-"""
+"""Chooses the gradient route of an optimizer. CONTRIBUTING.md lists the routes."""
 
 from typing import Any
 

@@ -6,7 +6,6 @@ on the parameters average the gradients, as under Horovod.
 
 import zlib
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -202,9 +201,6 @@ class DDPRoute(Route):
         self._without_ddp.settle()
         for hook in self._hooks() if self._is_changed else ():
             hook.connect_worker()
-
-    def no_sync(self) -> AbstractContextManager[Any]:
-        return self._without_ddp.no_sync()
 
     def mark_rank_local(self) -> None:
         """Let each rank keep the parameters outside of DDP, such as its shard of a classifier.

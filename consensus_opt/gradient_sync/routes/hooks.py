@@ -3,7 +3,6 @@
 The ranks may run different backward passes, so a ``GradientAverager`` negotiates what to average.
 """
 
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any, cast
 from weakref import WeakKeyDictionary, ref
 
@@ -117,7 +116,3 @@ class HookRoute(Route):
         if not known.users:
             del _NEGOTIATIONS[transport]
             known.coordinator.disconnect(known.requests)
-
-    def no_sync(self) -> AbstractContextManager[Any]:
-        averager = averager_of(self._optimizer())
-        return nullcontext() if averager is None else averager.no_sync()
