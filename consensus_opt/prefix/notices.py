@@ -6,13 +6,12 @@ from functools import cache, partial
 from multiprocessing.util import Finalize
 from typing import NamedTuple
 
-from quantiphy import Quantity
-
 from consensus_opt.advice import DIVERGING_RANKS
 from consensus_opt.backends import launcher, threads
 from consensus_opt.log import LOG, write
 from consensus_opt.rounds.guard import Guard
 from consensus_opt.rounds.monitoring.run_log import RunLog
+from consensus_opt.rounds.monitoring.wording import size_of
 
 NOTICE_SECONDS = 60
 """After this time at the latest, a rank says for what it is waiting."""
@@ -75,10 +74,10 @@ class Logs:
     def _finish(self) -> None:
         *others, last = self._muted
         if others and LOG.isEnabledFor(logging.INFO):
-            sent = Quantity(sum(each.figures()["link_bytes"] for each in others), "B")
+            sent = sum(each.figures()["link_bytes"] for each in others)
             say_on_rank_0(
                 f"The log leaves out {len(others)} of the script's optimizers, with which this "
-                f"worker sent {sent.render(prec=2)}."
+                f"worker sent {size_of(sent)}."
             )
         last.is_muted = False
         last.finish()

@@ -131,8 +131,6 @@ class JobOfClass(PrefixedJob):
             if (last_step := self.training.last_step(optimizer)) is not None:
                 optimizer.total_steps = last_step
 
-    # ------------------------------------------------------------------ the script's own calls
-
     def _set_method(self, optimizer: ConsensusOptimizer, original: Any, method: Method) -> None:
         keeper = optimizer.workers.keeper
         with self.script.own_weights():

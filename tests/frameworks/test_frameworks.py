@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from benchmarks.common import launchers
+from consensus_opt import ConsensusOptimizer, local_sgd
 from tests.frameworks.oracle import ACCUMULATE, assert_local_sgd, assert_resumed, results
 from tests.support.harness import error_of
 from tests.support.launchers import launch
@@ -322,6 +323,16 @@ def test_a_lightning_module_may_wrap_its_optimizer_itself(two: Results) -> None:
     assert_local_sgd([rank["whole"] for rank in ranks], replica_size=1)
     for rank in ranks:
         assert_resumed(rank["again"], rank["whole"])
+
+
+def test_lightning_takes_the_wrapper_for_an_optimizer() -> None:
+    from lightning.fabric.utilities.types import Optimizable
+
+    inner = torch.optim.SGD(torch.nn.Linear(2, 2).parameters())
+    optimizer = ConsensusOptimizer(inner, local_sgd(2))
+    assert isinstance(optimizer, Optimizable)
+    optimizer.param_groups = []
+    assert inner.param_groups == []
 
 
 @needs("own_starts")

@@ -19,6 +19,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt.autotune.survey import small_probe
 from consensus_opt.backends.ddp_hook import HOOKS, DDPHook, find_hook
+from consensus_opt.gradient_sync.ddp import BucketHook
 from consensus_opt.gradient_sync.hook import QuantizedState, connected_state, quantized_hook
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import patched, wrap
@@ -89,11 +90,12 @@ class PrefixedHook(DDPHook):
         self._has_request = True
         self._requested = hook or self._requested
         self._forget_choice()
-        if self._own_hook():
+        if self.obstacle:
             self.across_ranks()
 
-    def _own_hook(self) -> str:
-        """Describe the script's hook if it does more than compute the mean of all ranks."""
+    @property
+    def obstacle(self) -> str:
+        """Why this DDP can take no method: its hook does more than compute the ranks' mean."""
         state, function = self._requested
         if function in _REPLACEABLE and dist.get_world_size(state) == dist.get_world_size():
             return ""
@@ -120,11 +122,6 @@ class PrefixedHook(DDPHook):
             self._residuals = saved
         else:
             self._quantized._exchange.load(saved)
-
-    @property
-    def obstacle(self) -> str:
-        """Why this DDP can take no method at all; empty if it can."""
-        return self._own_hook()
 
     @property
     def is_in_join(self) -> bool:
@@ -173,8 +170,8 @@ class PrefixedHook(DDPHook):
         if Connection.is_in_use or self._requested.function.__module__.startswith("consensus_opt."):
             job.yield_to_script()
             return self._requested
-        if self._own_hook():
-            job.step_aside(self._own_hook())
+        if self.obstacle:
+            job.step_aside(self.obstacle)
             return self._requested
         if job.options.has_local_steps:  # until a hidden optimizer routes the DDP
             job.awaits_optimizer = True
@@ -185,7 +182,7 @@ class PrefixedHook(DDPHook):
             replica_size = job.agree_on_replica_size(self.have_met)
             is_link_unknown = auto is not None and auto.link is None
             self._first_gradients = FirstGradients(self.ddp(), replica_size, is_link_unknown)
-            return _CommHook(self._first_gradients, FirstGradients.average)
+            return _CommHook(self._first_gradients.buckets, BucketHook.average)
         job.is_handled = True
         replica_size = job.agree_on_replica_size(self.have_met)
         quantized = connected_state(self.ddp(), job.options.method, replica_size, job.sinks())

@@ -48,12 +48,8 @@ class FirstGradients:
         self._exchange.frugal_values = FRUGAL_PASSES * values if is_frugal else 0
         self._exchange.connect(workers or TorchTransport())
         self._exchange.open()
-        self._buckets = BucketHook()
-        self._buckets.serve(ddp, self._exchange)
-
-    def average(self, bucket: Any) -> Any:
-        """Start to average a bucket, and return its future."""
-        return self._buckets.average(bucket)
+        self.buckets = BucketHook()
+        self.buckets.serve(ddp, self._exchange)
 
     def close(self) -> None:
         """Close the connections; all ranks call it between two backward passes."""

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
-from quantiphy import Quantity
 
 from consensus_opt.backends.memory import main_memory
 from consensus_opt.backends.stores import machine
@@ -22,6 +21,7 @@ from consensus_opt.integrations.deepspeed import config as configuration
 from consensus_opt.integrations.deepspeed.library import all_gather, import_deepspeed
 from consensus_opt.methods import Method
 from consensus_opt.prefix.options import Options
+from consensus_opt.rounds.monitoring.wording import size_of
 
 _FP32_BYTES = 4
 _PLACES = ("per GPU", "of main memory per rank")
@@ -199,15 +199,11 @@ def choose(
 
 def _text(memory: Memory) -> str:
     parts = zip(memory, _PLACES, strict=True)
-    return " and ".join(f"{_bytes(size)} {place}" for size, place in parts if size)
+    return " and ".join(f"{size_of(size)} {place}" for size, place in parts if size)
 
 
 def _change(before: Memory, after: Memory) -> str:
     parts = zip(before, after, _PLACES, strict=True)
     return " and ".join(
-        f"from about {_bytes(old)} to {_bytes(new)} {place}" for old, new, place in parts if new
+        f"from about {size_of(old)} to {size_of(new)} {place}" for old, new, place in parts if new
     )
-
-
-def _bytes(size: float) -> str:
-    return Quantity(size, "B").render(prec=2)

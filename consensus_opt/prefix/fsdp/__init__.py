@@ -19,6 +19,8 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.weak import WeakIdKeyDictionary
+lazy from torch.distributed.fsdp import CPUOffloadPolicy
+lazy from torch.distributed.fsdp._fully_shard._fsdp_common import HSDPMeshInfo
 
 from consensus_opt.backends import process_groups
 from consensus_opt.optimizer.connection import Connection
@@ -28,6 +30,7 @@ from consensus_opt.prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.notices import say_on_rank_0
 from consensus_opt.rounds.engine import Engine
+lazy from consensus_opt.prefix.fsdp.optimizer import adopt, copy_first_replica
 
 _PACKAGE = "torch.distributed.fsdp._fully_shard"
 
@@ -79,8 +82,6 @@ class ShardedModels:
         inner = {id(each) for outer in modules for each in outer.modules() if each is not outer}
         return [each for each in modules if id(each) not in inner]
 
-    # ------------------------------------------------------------------ --replica-size
-
     def _construct_group(self, original: Any, group: Any, /, *args: Any, **kwargs: Any) -> None:
         """Construct a group of parameters, on a hybrid mesh in place of one over all ranks."""
         given = signature(original).bind(group, *args, **kwargs).arguments
@@ -99,8 +100,6 @@ class ShardedModels:
     def _construct_replicas(
         self, construct: Any, size: int, group: Any, given: dict[str, Any]
     ) -> None:
-        from torch.distributed.fsdp._fully_shard._fsdp_common import HSDPMeshInfo
-
         mesh = self._hybrid_mesh(given["mesh_info"].mesh, size)
         hybrid = HSDPMeshInfo(mesh, shard_mesh_dim=1, replicate_mesh_dim=0)
         given["mesh_info"] = hybrid
@@ -124,8 +123,6 @@ class ShardedModels:
 
     def allows(self, offload_policy: Any) -> bool:
         """Tell whether the method works with this policy; a GPU quantizes its own gradients."""
-        from torch.distributed.fsdp import CPUOffloadPolicy
-
         quantizes = self.job.options.method.keeps_workers_identical
         return not (quantizes and isinstance(offload_policy, CPUOffloadPolicy))
 
@@ -150,14 +147,10 @@ class ShardedModels:
 
     def _start_group(self, original: Any, group: Any) -> None:
         """Precede the first forward pass. A script without replicas need not seed ranks alike."""
-        from consensus_opt.prefix.fsdp.optimizer import copy_first_replica
-
         original(group)
         if group in self._may_differ:
             self._may_differ.remove(group)
             copy_first_replica(group)
-
-    # ------------------------------------------------------------------ optimizers
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
@@ -177,9 +170,6 @@ class ShardedModels:
         """Return a hidden optimizer if these parameters have replicas; then it is collective."""
         if not self._modules or optimizer in self._decided:
             return None
-        # That module imports FSDP, which most jobs do not need.
-        from consensus_opt.prefix.fsdp.optimizer import adopt
-
         self._decided[optimizer] = None
         self._frozen.prepare_step(optimizer)
         return adopt(self, optimizer)

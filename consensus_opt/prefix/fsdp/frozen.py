@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
+lazy from torch.distributed.tensor import DTensor, Replicate
 
 from consensus_opt.rounds.engine import Engine
 
@@ -129,8 +130,6 @@ def _on_mesh_of(parameter: Any, value: Any) -> Any:
     """Give a value the replicas of its parameter, if it lacks them; then it is collective."""
     if not _lacks_replicas_of(value, parameter):
         return value
-    from torch.distributed.tensor import DTensor, Replicate
-
     mesh = parameter.device_mesh
     whole = value.to(mesh.device_type).full_tensor()
     everywhere = DTensor.from_local(whole, mesh, [Replicate(), Replicate()])

@@ -81,9 +81,6 @@ def _as_one_module(roots: list[nn.Module]) -> nn.Module:
     return roots[0] if len(roots) == 1 else nn.ModuleList(roots)
 
 
-# ---------------------------------------------------------------------- what cannot work
-
-
 def _obstacle(models: Models, model: nn.Module, engine: FullyShardedEngine) -> str:
     """Return why the job has to train as it does without the prefix; empty if it need not."""
     if is_in_backward():
@@ -123,9 +120,6 @@ def _obstacle_in_group(models: Models, group: Any) -> str:
     if group._all_reduce_hook is not None:
         return "under FSDP with an all-reduce hook of its own"
     return ""
-
-
-# ---------------------------------------------------------------------- taking over
 
 
 class _InsideReplica(FSDPMeshInfo):

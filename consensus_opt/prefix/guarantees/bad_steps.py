@@ -49,8 +49,6 @@ class BadSteps:
             norm: Tensor = torch.linalg.vector_norm(norms(_in_fewer_tensors(gradients)))
         return norm < math.inf  # unlike isfinite(), this is one kernel
 
-    # ------------------------------------------------------------------ a backward pass
-
     def before_backward(self) -> None:
         """Find out whether the script has skipped the step, or is still accumulating for it."""
         if not self.has_shown or self._passes < self._usual_passes:
@@ -80,8 +78,6 @@ class BadSteps:
         self._workers.keeper.route.after_clearing()
         if is_reported:
             self._is_healthy = are_finite & self._is_healthy
-
-    # ------------------------------------------------------------------ a step
 
     @property
     def has_seen_backward(self) -> bool:

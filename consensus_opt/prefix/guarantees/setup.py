@@ -1,12 +1,11 @@
 """Starts the common model of an optimizer, if the job can have one."""
 
-from quantiphy import Quantity
-
 from consensus_opt.backends import memory
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.prefix.guarantees.common_model import CommonModel
 from consensus_opt.rounds.common_values import keeps_mean
+from consensus_opt.rounds.monitoring.wording import size_of
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
 _MOMENTS = 2
@@ -28,7 +27,7 @@ def start_common_model(
         needed = common_model.weights.extra_bytes(x) + keeps_mean(optimizer.method) * x.nbytes
         free = memory.free_bytes(x.device) - _copies_to_come(optimizer) * _FP32_BYTES * x.numel
         fits = gather_numbers(ranks, [needed <= free]).flatten().tolist()
-        size = Quantity(needed, "B").render(prec=2)
+        size = size_of(needed)
         if not all(fits):
             return f"their common model takes {size}, which rank {fits.index(0)} cannot spare"
     workers.context.latest_mean.is_wanted = True
