@@ -67,7 +67,7 @@ class Method:
         gradient_bits: Keep the workers identical, by averaging their gradients in 2, 4 or 8 bits,
             or exactly in 32. There are no rounds then, so all other fields keep their defaults.
         check_identical: False turns off the check that quantized gradients keep workers identical.
-        exact_mean: False sends the mean model in 4 bits, if all workers exchange one-bit messages.
+        exact_mean: False sends the mean model in few bits, if the workers send one-bit messages.
         auto: The settings of ``auto()``, if the job chooses its method itself.
         round_trip: The steps from the launch of a streamed round until it is applied and the next
             begins. Above 1, ``timing`` has to be ``PostLocal(1, round_trip)``.

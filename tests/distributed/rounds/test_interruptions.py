@@ -191,7 +191,7 @@ def heard_in_a_round(rank: int, folder: str, armed: bool) -> tuple[list[str], An
     distances: list[float] = []
     optimizer = ConsensusOptimizer(
         SGD(model.parameters(), lr=0.1),
-        METHODS["ring"],
+        METHODS["dppf"],  # which leaves the workers apart, so that there is something to measure
         transport=transport,
         telemetry=lambda _: distances.append(optimizer.consensus_distance()),
     )
