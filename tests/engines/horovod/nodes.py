@@ -43,14 +43,14 @@ def test_over_horovod_a_step_of_nodes_waits_for_one_cycle_and_a_backward_pass_fo
         return lambda *arguments, **options: log.append(event) or method(*arguments, **options)
 
     with pytest.MonkeyPatch.context() as patch:
-        for name in "_start", "finish":
+        for name in "_start", "_finish":
             patch.setattr(
                 hvd.HorovodTransport, name, noting(name, getattr(hvd.HorovodTransport, name))
             )
         seen = replicas.operations_of_a_step(
             partial(in_pairs, transport="horovod"), hvd.rank(), log
         )
-    assert seen == {"backward": [], "step": ["_start", "_start", "finish", "finish"]}
+    assert seen == {"backward": [], "step": ["_start", "_start", "_finish", "_finish"]}
 
 
 @on_ranks(FOUR)
