@@ -2,8 +2,8 @@
 
 A value is rounded to a multiple of its block's step, and only the last bits of that multiple are
 sent. The receiver takes the multiple with those bits that is nearest to its own base. Zeros stay
-exact, and a block that equals the base stays the base. If both have the same base, the multiples
-are counted from there. Most are then small, and a Huffman code shortens them.
+exact, and a block that equals the base stays the base. A coarse message counts the multiples from
+the base instead. Most are then small, and a Huffman code shortens them.
 
 Source: Lu and De Sa, "Moniqua: Modulo Quantized Communication in Decentralized SGD", ICML 2020.
 """
@@ -39,11 +39,13 @@ _AS_GZIP = 16 + zlib.MAX_WBITS
 def encode(
     rows: Sequence[Tensor], base: Sequence[Tensor], is_same_base: bool, is_coarse: bool = False
 ) -> bytes:
-    """Return these vectors in up to 4 bits, or in 8 if the receivers may have another base.
+    """Return these vectors in 4 bits, or in 8 if the receivers may have another base.
 
-    With ``is_coarse``, 2 bits take the place of 4.
+    The same base may differ by a rounding error. With ``is_coarse`` it has to be bitwise the same,
+    and 2 bits take the place of 4.
     """
-    huffman = zlib.compressobj(wbits=_AS_GZIP, strategy=zlib.Z_HUFFMAN_ONLY)
+    level = zlib.Z_BEST_SPEED if is_coarse else zlib.Z_NO_COMPRESSION
+    huffman = zlib.compressobj(level, wbits=_AS_GZIP, strategy=zlib.Z_HUFFMAN_ONLY)
     message = BytesIO()
     for row, base_row in zip(rows, base, strict=True):
         for piece, base_piece in zip(_pieces(row), _pieces(base_row), strict=True):
@@ -65,12 +67,13 @@ def _encode(values: Tensor, near: Tensor, is_same_base: bool, is_coarse: bool) -
         steps = steps.maximum(_COARSE * difference.square_().mean(1, keepdim=True).sqrt_())
     steps = steps.bfloat16()
     multiples = _multiples(values, steps)
-    if is_same_base:
+    counts_from_base = is_coarse and is_same_base
+    if counts_from_base:
         multiples -= _multiples(near, steps)
     codes = multiples.bitwise_and_(2**bits - 1).to(torch.uint8)
     if bits == 4:
         codes = codes[:, ::2] | codes[:, 1::2] << 4
-    header = bytes([bits, is_same_base])
+    header = bytes([bits, counts_from_base])
     return b"".join([header, steps.view(torch.uint8).numpy().tobytes(), codes.numpy().tobytes()])
 
 
@@ -89,13 +92,13 @@ def mean(messages: Sequence[bytes], base: Sequence[Tensor]) -> list[Tensor]:
 
 
 def _decode(stream: GzipFile, near: Tensor) -> Tensor:
-    bits, is_same_base = stream.read(2)
+    bits, counts_from_base = stream.read(2)
     steps = from_bytes(stream.read(2 * len(near)), torch.bfloat16).unsqueeze(1)
     codes = from_bytes(stream.read(near.numel() * bits // 8), torch.uint8)
     if bits == 4:
         codes = torch.stack([codes & 15, codes >> 4], 1)
     nearest = _multiples(near, steps)
-    offsets = codes.view(near.shape).int() - (0 if is_same_base else nearest)
+    offsets = codes.view(near.shape).int() - (0 if counts_from_base else nearest)
     half = 2 ** (bits - 1)
     multiples = offsets.add_(half).bitwise_and_(2**bits - 1).sub_(half).add_(nearest)
     return torch.where(steps > 0, multiples * steps.to(near.dtype), near)

@@ -23,7 +23,7 @@ from consensus_opt.prefix.guarantees.statistics import Statistics
 from consensus_opt.prefix.guarantees.weights import Weights, storage_of
 from consensus_opt.prefix.guarantees.writes import Call, UnseenWrites, Weight, fingerprint
 from consensus_opt.prefix.notices import say
-from consensus_opt.rounds.common_values import CommonValues
+from consensus_opt.rounds.common_values import CommonValues, keeps_mean
 from consensus_opt.rounds.mean_on_request import Mean, MeanOnRequest, Offer
 from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.transports.tensors import without_autocast
@@ -187,7 +187,8 @@ class CommonModel:
         tensors = self._tensors if self.weights.needs_all_shards else self._source.x.tensors
         rows = partial(_own_rows, tensors, self._set_aside)
         turn = self._habits.step + self._renewals
-        is_coarse = self._habits.method.follows_link
+        method = self._habits.method
+        is_coarse = method.follows_link and not keeps_mean(method)  # kept means differ by rounding
         self.mean.offer(Offer(turn, rows, self._source.rows, self.statistics.own, is_coarse))
 
     def use_mean(self, rows: list[Tensor]) -> None:

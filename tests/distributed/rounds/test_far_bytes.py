@@ -167,7 +167,7 @@ PREFIXED = {
     "a start from different seeds": (1, 1),
     "the start": (NOTHING, NOTHING),
     "the first step": (1, 4 * BIT),
-    "an evaluation": (3.5 * BIT, 1.75 * BIT),
+    "an evaluation": (4 * BIT, 1.75 * BIT),
     "a checkpoint": (NOTHING, NOTHING),  # of the same step
     "a write": (1, EIGHT_BITS),
     "a resume": (1, 4 * BIT),

@@ -53,6 +53,14 @@ def test_a_receiver_may_have_an_older_base() -> None:
     assert error(remainders.mean([message], old), torch.cat(rows)) < 0.15 * 1e-4
 
 
+def test_receivers_whose_bases_differ_by_rounding_get_the_same_values() -> None:
+    base = noise(0, 1.0)
+    messages = [remainders.encode(near(base, 1, 0.001), base, is_same_base=True)]
+    other = [row.nextafter(row + 1) for row in base]
+    means = (torch.cat(remainders.mean(messages, each)) for each in (base, other))
+    assert torch.equal(*means)
+
+
 def test_weights_that_a_script_has_replaced_keep_one_percent() -> None:
     base, rows = noise(0, 1.0), noise(1, 1.0)
     message = remainders.encode(rows, base, is_same_base=True)
