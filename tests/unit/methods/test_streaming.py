@@ -99,7 +99,7 @@ def test_a_step_sends_a_quarter_of_an_all_reduce() -> None:
 def test_an_adaptive_optimizer_is_translated_and_says_so_once(
     inner: Any, settings: dict[str, Any], rates: list[float], caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level("INFO", "consensus_opt")
+    caplog.set_level("DEBUG", "consensus_opt")
     found = train(start(exact(), inner))
     torch.testing.assert_close(found, plain(partial(inner, **settings), rates), atol=1e-4, rtol=0)
     in_steps = "".join(each for each in caplog.messages if "In step" in each)

@@ -19,7 +19,7 @@ UNPICKLES = re.compile(
     r"|pickle\.(loads?|Unpickler)$"
     r"|(?i:comm\w*)\.i?(bcast|(all)?gather|scatter|alltoall|(all)?reduce|(send)?recv|scan)$"
 )
-READ_CHECKPOINTS = {"conversion.py", "saved_mean.py", "saves.py"}
+READ_CHECKPOINTS = {"saved_mean.py", "saves.py"}
 """These open DeepSpeed's files on the disk, which are pickles. One that another node has sent
 is first read with the restrictions."""
 
