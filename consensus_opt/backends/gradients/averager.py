@@ -114,7 +114,7 @@ class GradientAverager:
         self._parameters()
         before = self._hooks.enter_context(optimizer.register_step_pre_hook(self._before_step))
         optimizer._optimizer_step_pre_hooks.move_to_end(before.id, last=False)  # a script may clip
-        self._hooks.enter_context(optimizer.register_step_post_hook(self._begin_step))
+        self._hooks.enter_context(optimizer.register_step_post_hook(self._after_step))
         optimizer._gradient_averager = self
         if optimizer._is_stepping:  # an unpickled one connects in its first step
             self._wait(Call.STEP)
@@ -131,7 +131,11 @@ class GradientAverager:
         if self.key:
             del self._coordinator.averagers[self.key]
 
-    def _begin_step(self, *_: Any) -> None:
+    def _after_step(self, *_: Any) -> None:
+        sparse.allow_dense_reads(self._made_dense)
+        self._begin_step()
+
+    def _begin_step(self) -> None:
         self._averaged: dict[Tensor, Averaged] = {}  # unless autograd has added to them since
         self._reached = Counter[Tensor]()  # passes per parameter since the last synchronize()
         self._made_dense: dict[Tensor, int] = {}  # with the sparse dimensions that they had

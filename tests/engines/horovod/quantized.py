@@ -1,5 +1,6 @@
 """Tests of ``quantized_gradients()`` under Horovod."""
 
+import pickle
 import tempfile
 import warnings
 from functools import partial
@@ -87,7 +88,7 @@ def test_sparse_as_dense_gives_the_update_a_sparse_gradient_again() -> None:
 
 
 @on_ranks(FOUR)
-def test_sparse_as_dense_resumes_any_momentum() -> None:
+def test_sparse_as_dense_resumes_any_momentum_and_leaves_a_gradient_that_reads_as_dense() -> None:
     ones = torch.ones_like(embedding()[0].weight)
     for momentum in None, ones.clone(), ones.to_sparse(1):
         model = embedding()
@@ -100,7 +101,12 @@ def test_sparse_as_dense_resumes_any_momentum() -> None:
         mean, before = table.grad.clone(), table.detach().clone()
         optimizer.step()
         torch.testing.assert_close(before - table, 1.5 * mean + 0.25 * (momentum is not None))
-        assert same(table.grad.to_dense(), mean)
+        assert table.grad.abs().max() == mean.abs().max()
+        assert table.grad.data.view(-1).tolist() == mean.view(-1).tolist()
+        if table.grad.is_sparse:
+            assert b"consensus" not in pickle.dumps(table.grad)
+            with pytest.raises(RuntimeError):
+                table.grad.fill_(0)
         optimizer.zero_grad(set_to_none=False)
         assert not table.grad.to_dense().any()
         checks.step(model, optimizer, hvd.rank(), 1)
