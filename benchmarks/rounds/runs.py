@@ -66,11 +66,15 @@ def methods(package: Any = consensus_opt, only: str = "") -> dict[str, Any]:
 
 
 def make_parameters(shapes: Shapes, with_gradients: bool = False) -> list[nn.Parameter]:
-    """One model's worth of parameters, with memory that has been touched; each rank's differ."""
+    """One model's worth of parameters, with memory that has been touched; each rank's differ.
+
+    The ranks' gradients are equal, or streaming would fall back as if their data differed.
+    """
     torch.manual_seed(dist.get_rank())
+    common = torch.Generator().manual_seed(0)
     parameters = [nn.Parameter(torch.randn(shape)) for shape in shapes]
     for parameter in parameters if with_gradients else ():
-        parameter.grad = torch.randn_like(parameter)
+        parameter.grad = torch.randn(parameter.shape, generator=common)
     return parameters
 
 
