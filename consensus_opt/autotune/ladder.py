@@ -37,6 +37,8 @@ _LEAST_SIGNS, _BUDGET_GAP = 0.5, 0.02
 """The least share of a budget for signs, and its gap with Adam. A quarter nears the default gap."""
 _LOW_RANK_SHARE, _LOW_RANK_PARAMS = 1 / 16, 3.2e6
 """With this share, two workers kept the GPT of ``benchmarks.low_rank`` within the default gap."""
+_AMPLE = 2
+"""With this multiple of its least share, that GPT ends at DDP's loss. More only costs products."""
 _GAP_OF_A_LATE_STEP = 0.03
 """What each step of ``round_trip`` after the first added there."""
 _ROUND_TRIPS = 1, 2, 4, 8
@@ -169,7 +171,8 @@ def _with_low_rank(job: Job, max_gap: float) -> Iterator[Rung]:
         share = float(f"{max(_LEAST_SHARE, needed * MAX_GAP / gap):.3g}") if gap > 0 else math.inf
         if share * steps <= MAX_SHARE:  # a larger round would be sent as signs
             name = "low rank" if steps == 1 else f"low rank in every {steps} steps"
-            budget: dict[str, Any] = {"max_bytes": "link", "min_share": share}
+            budget: dict[str, Any] = {"max_bytes": "link"}
+            budget |= {"min_share": share, "max_share": _AMPLE * share}
             budget |= {"round_trip": steps} if steps > 1 else {}
             yield _streaming(job, name, share, max_gap, compress=LOW_RANK, **budget)
 
@@ -190,8 +193,9 @@ def _with_budget(rung: Rung, job: Job, hidden_bytes: float) -> Rung:
     if steering is None or not steering.follows_link:
         return rung
     least = max(rung.size, _LEAST_SHARE * job.sends(SIGN_BYTES) + _SPARE_BYTES)
-    budget = max(least, min(LINK_FILL * hidden_bytes, job.sends(SIGN_BYTES)))
-    control = replace(steering, max_bytes=round(budget), min_share=None)
+    most = (steering.max_share or 1) * job.sends(SIGN_BYTES)
+    budget = max(least, min(LINK_FILL * hidden_bytes, most))
+    control = replace(steering, max_bytes=round(budget), min_share=None, max_share=None)
     return rung._replace(method=replace(rung.method, control=control))
 
 

@@ -74,6 +74,7 @@ def controlled_streaming(
     compress: str = "1bit",
     round_trip: int = 1,
     min_share: float | None = None,
+    max_share: float | None = None,
 ) -> Method:
     """Take local steps, and send just enough one-bit messages to keep the workers close.
 
@@ -102,6 +103,8 @@ def controlled_streaming(
             all of them. No step blocks, whatever ``max_exchanges`` is, and the loss rises.
         min_share: With ``max_bytes="link"``, the budget is at least this fraction of the model's
             signs, even if steps then wait for the link.
+        max_share: With ``max_bytes="link"``, the budget is at most this fraction, even if the link
+            could hide more. That limits the rank of low-rank messages, and so their computation.
     """
     if compress not in (ONE_BIT, LOW_RANK):
         raise ValueError(
@@ -114,7 +117,9 @@ def controlled_streaming(
             "the method quantized_gradients; write quantized_gradients()"
         )
     average = AllReduce() if topology is None else Gossip(_resolve(topology))
-    control = Steering(target, max_bytes, max_exchanges, share, wait, tolerance, min_share)
+    control = Steering(
+        target, max_bytes, max_exchanges, share, wait, tolerance, min_share, max_share
+    )
     parts = Parts(tuning.PARTS, _pull_of(average, compress), delay)
     if compress == LOW_RANK:  # a round changes all values, so no other is in flight with it
         parts = replace(parts, delay=1)

@@ -35,6 +35,7 @@ class Steering(Control):
     wait: bool = False
     tolerance: float = 1.0
     min_share: float | None = field(default=None, repr=False)
+    max_share: float | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         for name, example in ("target", 2.4), ("share", 0.25), ("tolerance", 2):
@@ -61,19 +62,25 @@ class Steering(Control):
                 f"tolerance is {self.tolerance:g}, a factor on the default target, which {other}= "
                 f"replaces; write controlled_streaming(tolerance={self.tolerance:g}) alone"
             )
-        self._check_min_share()
+        self._check_share("min_share")
+        self._check_share("max_share")
+        if (self.min_share or 0) > (self.max_share or 1):
+            raise ValueError(
+                f"min_share is {self.min_share:g}, and must not exceed max_share, which is "
+                f"{self.max_share:g}; write max_share={self.min_share:g} or more"
+            )
 
-    def _check_min_share(self) -> None:
-        if self.min_share is None:
+    def _check_share(self, name: str) -> None:
+        if getattr(self, name) is None:
             return
-        example = 'controlled_streaming(max_bytes="link", min_share=0.125)'
-        share = positive(self.min_share, "min_share", example)
+        example = f'controlled_streaming(max_bytes="link", {name}=0.125)'
+        share = positive(getattr(self, name), name, example)
         if share > 1 or not self.follows_link:
             raise ValueError(
-                f"min_share is {share:g} and max_bytes is {self.max_bytes!r}; it must be at most "
+                f"{name} is {share:g} and max_bytes is {self.max_bytes!r}; it must be at most "
                 f'1, and needs max_bytes="link"; write {example}'
             )
-        object.__setattr__(self, "min_share", share)
+        object.__setattr__(self, name, share)
 
     @property
     def follows_link(self) -> bool:
@@ -83,12 +90,12 @@ class Steering(Control):
     @property
     def rule(self) -> Rule:
         limits = self.max_bytes, self.max_exchanges
-        least = self.min_share or 0.0
+        shares = {"min_share": self.min_share or 0.0, "max_share": self.max_share or math.inf}
         if self.share is not None:
-            return FixedShare(*limits, self.share, self.wait, min_share=least)
+            return FixedShare(*limits, self.share, self.wait, **shares)
         if self.target is not None:
-            return StepTarget(*limits, self.target, min_share=least)
-        return DefaultRule(*limits, self.tolerance, min_share=least)
+            return StepTarget(*limits, self.target, **shares)
+        return DefaultRule(*limits, self.tolerance, **shares)
 
     def size(self, state: SteeringState, parts: int) -> int:
         """Return how many of the model's parts the next exchange sends; one before any reading."""

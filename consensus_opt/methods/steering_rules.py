@@ -41,6 +41,7 @@ class Rule(ABC):
     max_bytes: int | Literal["link"] | None
     max_exchanges: int
     min_share: float = field(default=0.0, kw_only=True)
+    max_share: float = field(default=math.inf, kw_only=True)
 
     def observe(
         self, reading: Reading, state: SteeringState, parts: int, decay: float
@@ -114,9 +115,9 @@ class Rule(ABC):
         return Gains(1.0 if state.made else first, _BLOCKING_MEAN_GAIN)
 
     def max_level(self, reading: Reading, parts: int) -> float:
-        """Return the highest level within ``max_exchanges`` and a number as ``max_bytes``."""
+        """Return the highest level within the limits that are numbers."""
         if not isinstance(self.max_bytes, int) or not reading.exchange_bytes:
-            return 1.0 + self.max_exchanges
+            return min(1.0 + self.max_exchanges, self.max_share)
         if self.max_bytes < reading.exchange_bytes:
             _check_smallest_part(self.max_bytes, reading, parts)
             return (self.max_bytes - reading.spare_bytes) / reading.exchange_bytes

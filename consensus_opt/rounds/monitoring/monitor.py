@@ -218,6 +218,8 @@ def _limit(flight: Flight, state: State, is_steering_limited: bool) -> str | Non
     spell = flight.context.engine.spell
     outcome = flight.plan.outcome
     if (steering := method.steering) is not None and is_steering_limited:
+        if steering.max_share is not None and state.steering.level == steering.max_share:
+            return spell("max_share", steering.max_share)
         reading = flight.plan.measured and flight.plan.measured.reading
         if reading and steering.is_capped_by_bytes(reading, state.steering.link):
             return spell("max_bytes", steering.max_bytes)

@@ -75,10 +75,10 @@ def test_low_rank_gets_the_least_budget_that_keeps_the_gap(
 ) -> None:
     arguments = {"compress": "low_rank", "max_bytes": "link", "exact_mean": False}
     lowest = ladder.rungs(Job(PARAMS, workers), gap, trust)[-1]
-    assert lowest.method == controlled_streaming(min_share=share, **arguments)
+    assert lowest.method == controlled_streaming(min_share=share, max_share=2 * share, **arguments)
 
 
-@pytest.mark.parametrize(("hidden", "budget"), [(1e6, 828_125), (5e6, 4_000_000)])
+@pytest.mark.parametrize(("hidden", "budget"), [(1e6, 828_125), (2e6, 1_600_000), (5e6, 1_656_250)])
 def test_a_given_link_gets_its_budget_as_a_number(hidden: float, budget: int) -> None:
     lowest = ladder.rungs(Job(PARAMS, 2), hidden_bytes=hidden)[-1]
     arguments = {"compress": "low_rank", "max_bytes": budget, "exact_mean": False}

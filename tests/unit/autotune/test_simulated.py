@@ -247,6 +247,11 @@ def test_json_has_a_spelling_that_accelerate_leaves_alone(name: str) -> None:
         (lambda: auto(link=0), r"link is 0; .* write auto\(link=30\)"),
         (lambda: controlled_streaming(min_share=0.5), 'needs max_bytes="link"'),
         (lambda: controlled_streaming(max_bytes="link", min_share=2), "at most 1"),
+        (lambda: controlled_streaming(max_share=0.5), 'max_share is 0.5 .* needs max_bytes="link"'),
+        (
+            lambda: controlled_streaming(max_bytes="link", min_share=0.5, max_share=0.25),
+            "write max_share=0.5 or more",
+        ),
     ],
 )
 def test_a_wrong_argument_is_told_what_to_write(make: Any, text: str) -> None:

@@ -79,13 +79,14 @@ def test_sgd_gets_no_higher_tolerance_and_is_told_the_cost(
 
 @pytest.mark.parametrize(("nodes", "link", "share"), [(2, 300, 1 / 16), (4, 80, 0.177)])
 def test_a_far_link_gets_low_rank_messages_with_adam(nodes: int, link: int, share: float) -> None:
-    method = controlled_streaming(compress="low_rank", max_bytes="link", min_share=share)
+    shares = {"min_share": share, "max_share": 2 * share}
+    method = controlled_streaming(compress="low_rank", max_bytes="link", **shares)
     model = torch.nn.Linear(2, 1)
     script = {"model": model, "optimizer": torch.optim.AdamW(model.parameters())}
     exec(code(advise(cluster(link, nodes), PARAMS, 1.0)), script)
     assert script["optimizer"].method == method
     block = json.loads("{" + code(advise(cluster(link, nodes, 8, "deepspeed"), PARAMS, 1.0)) + "}")
-    assert {"compress": "low_rank", "min_share": share}.items() <= block["consensus"].items()
+    assert {"compress": "low_rank", **shares}.items() <= block["consensus"].items()
     assert "low_rank" not in said(cluster(link, nodes), "muon") + said(cluster(10, nodes))
     assert ("low_rank" in said(cluster(link, nodes), "sgd")) == (nodes == 2)
 

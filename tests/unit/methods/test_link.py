@@ -114,6 +114,15 @@ def test_a_step_blocks_for_at_most_a_tenth_of_its_time(bandwidth: float, bits: i
     assert taken[-1] <= (0.1 if bits else 0.8) * STEP
 
 
+@pytest.mark.parametrize(("bandwidth", "share"), [(1e3, 0.0625), (6e5, 0.09), (1e9, 0.125)])
+def test_the_budget_stays_between_the_two_shares(bandwidth: float, share: float) -> None:
+    job = Job(bandwidth, steering=Steering(max_bytes="link", min_share=0.0625, max_share=0.125))
+    job.run()
+    assert job.state.level == pytest.approx(share)
+    assert not job.state.exchanges
+    assert job.state.limited, "auto() has to learn that the distance is not held"
+
+
 def test_a_link_that_hides_nothing_gets_one_part_and_no_error() -> None:
     job = Job(1e3)
     assert job.run()[-1] == pytest.approx(0.01 + WHOLE / PARTS / 1e3)
