@@ -14,7 +14,6 @@ from weakref import ref
 import torch.distributed as dist
 
 from consensus_opt.backends.replica_size import ranks_per_worker
-from consensus_opt.log import warn
 from consensus_opt.methods import Method
 from consensus_opt.methods.description.calls import as_call
 from consensus_opt.optimizer import ConsensusOptimizer
@@ -115,12 +114,10 @@ class JobOfClass(PrefixedJob):
         if not found:  # there is one rank, or the script prepares its model later
             options = {"model": find_model(parameters), "replica_size": size} | self._arguments
             return HiddenOptimizer(self, optimizer, method, **options)
-        for hook in filter(lambda each: each.obstacle, found):
-            hook.drop_request()
-            warn(
-                "DDP's communication hook is not used, because the method decides what is sent; "
-                "leave it out, and if it took a sum, multiply the loss by the number of ranks",
-                stacklevel=2,
+        if obstacles := [each.obstacle for each in found if each.obstacle]:
+            raise ValueError(
+                f"the method decides what is sent, and cannot do so {obstacles[0]}. If that hook "
+                "takes a sum, multiply the loss by the number of ranks instead"
             )
         return OptimizerOfDDP(self, self._wrappers, optimizer, found, size, **self._arguments)
 

@@ -105,8 +105,8 @@ def own_starts(folder: Path) -> Tensor:
 
 
 @CHECKS.add
-def own_hook(folder: Path) -> Tensor:
-    """Return the weights after a step, which the script's hook would have kept equal."""
+def own_hook(folder: Path) -> str:
+    """Return the error for a hook without which the gradients would have another scale."""
 
     def summing(_: Any, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
         future = dist.all_reduce(bucket.buffer(), async_op=True).get_future()
@@ -115,8 +115,6 @@ def own_hook(folder: Path) -> Tensor:
     accelerator = Accelerator(cpu=True, method=local_sgd(PERIOD))
     model: nn.Module = accelerator.prepare(mlp(0))
     model.register_comm_hook(None, summing)
-    with pytest.warns(UserWarning, match="communication hook is not used.*leave it out"):
-        optimizer = accelerator.prepare(torch.optim.SGD(model.parameters(), 0.1))
-    accelerator.backward(loss_of(model, dist.get_rank(), 0))
-    optimizer.step()
-    return own(model)
+    with pytest.raises(ValueError, match="the method decides what is sent") as raised:
+        accelerator.prepare(torch.optim.SGD(model.parameters(), 0.1))
+    return str(raised.value)

@@ -342,9 +342,9 @@ def test_without_broadcast_each_worker_starts_from_its_own_weights(two: Results)
 
 
 @needs("own_hook")
-def test_a_communication_hook_is_replaced_with_a_warning(two: Results) -> None:
-    first, second = results(two, "own_hook")
-    assert not same(first, second)
+def test_a_communication_hook_is_refused_on_all_ranks(two: Results) -> None:
+    for error in results(two, "own_hook"):
+        assert "do not register own_hook.<locals>.summing" in error
 
 
 SCRIPT = """

@@ -101,10 +101,6 @@ class PrefixedHook(DDPHook):
             return ""
         return f"in a DDP with a hook of its own; do not register {function.__qualname__}"
 
-    def drop_request(self) -> None:
-        """Go on as if the script had registered no hook."""
-        self._requested = _CommHook(None, _ALL_REDUCE)
-
     @property
     def quantizes(self) -> bool:
         """Whether it has chosen to quantize the gradients without an optimizer, or is about to."""

@@ -140,8 +140,8 @@ class _Engine(Engine):
         return _Route(self, transport, self._group)
 
     def spell(self, name: str, value: object) -> str:
-        is_of_method = name == "period"
-        return super().spell(name, value) if is_of_method else f'consensus={{"{name}": {value}}}'
+        is_of_job = name in ("replica_size", "total_steps")  # the others are a method's arguments
+        return f'consensus={{"{name}": {value}}}' if is_of_job else super().spell(name, value)
 
     def is_private(self, tensor: Tensor) -> bool:
         is_trained = tensor.requires_grad or isinstance(tensor, nn.Parameter)
