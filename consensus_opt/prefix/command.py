@@ -121,6 +121,8 @@ def run(
 
 def _check_method(text: str) -> None:
     """Exit if the text describes no method. Another process finds out, because it needs torch."""
+    if text == "auto":  # the usual command need not wait seconds for that process
+        return
     root = str(Path(__file__).absolute().parents[2])
     checked = subprocess.run([sys.executable, "-c", _CHECK, root, text], stdin=subprocess.DEVNULL)
     if checked.returncode:
