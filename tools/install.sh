@@ -33,3 +33,7 @@ if [[ ,$1, == *,test,* && ! $OLDEST && ! -e $VENV/torchvision ]]; then
     # For one example, and apart: transformers would import it in every job of the tests.
     pip_install --no-deps --target "$VENV/torchvision" "$(release torchvision)"
 fi
+if [[ ,$1, == *,test,* && ! -e $VENV/torchft ]]; then
+    # A rival in the benchmarks, which use only its Python files. Its last wheel is for Python 3.13.
+    pip_install --no-deps --target "$VENV/torchft" --python-version 3.13 --only-binary :all: torchft==0.2.0
+fi

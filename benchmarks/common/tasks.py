@@ -5,6 +5,7 @@ is the source of Python's standard library: losses differ a little between versi
 """
 
 import math
+import os
 import sysconfig
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
@@ -81,8 +82,12 @@ def loss(logits: Tensor, targets: Tensor) -> Tensor:
 
 
 def _source(held_out: bool) -> bytes:
-    """Return every tenth file, or the other nine, with single spaces for all white space."""
-    files = enumerate(sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")))
+    """Return every tenth file, or the other nine, with single spaces for all white space.
+
+    `PYTHON_LIBRARY` may name the library of another Python, to go on with runs that had that text.
+    """
+    library = Path(os.environ.get("PYTHON_LIBRARY", sysconfig.get_path("stdlib")))
+    files = enumerate(sorted(library.glob("*.py")))
     chosen = [file for number, file in files if (number % 10 == 0) == held_out]
     return b" ".join(word for file in chosen for word in file.read_bytes().split())
 

@@ -2,15 +2,13 @@
 
     python -m benchmarks.real_size --json benchmarks/results/real_size.json --kept
 
-Without --kept it makes the runs that the file lacks, which needs root, `make engines`, the
-Hugging Face Hub, and torchft for the far links. All of them take many hours on two cores; timed
-jobs need idle ones.
+Without --kept it makes the runs that the file lacks, which needs root, `make engines` and the
+Hugging Face Hub. All of them take many hours on two cores; timed jobs need idle ones.
 """
 
 import sys
 from argparse import Namespace
 from collections.abc import Sequence
-from importlib.util import find_spec
 from pathlib import Path
 
 from benchmarks import network
@@ -22,7 +20,7 @@ _WEIGHTS = (
     "hf download timm/resnet50.tv_in1k model.safetensors\n"
     "hf download google/vit-base-patch16-224 config.json model.safetensors"
 )
-_METHODS = sorted({job.method for part in studies.PARTS.values() for job in part})
+_METHODS = sorted({"auto", *(job.method for part in studies.PARTS.values() for job in part)})
 _DONE = "{task} under {launcher}, {method} {flags}, seed {seed}, {mbit} Mbit/s: done"
 
 
@@ -31,11 +29,6 @@ def run_missing_jobs(options: Namespace) -> None:
     obstacle = network.obstacle()
     if obstacle:
         sys.exit(obstacle)
-    if _needs_torchft(options) and not find_spec("torchft"):
-        sys.exit(
-            "the far links need torchft, which is not installed; run pip install -c "
-            "constraints.txt -e '.[rivals]', or choose other --parts"
-        )
     if any(jobs.TASKS[task].recipe for task in options.tasks):
         shell(_WEIGHTS).checked()
     cache = Path("runs/real_size").resolve()
@@ -47,19 +40,17 @@ def run_missing_jobs(options: Namespace) -> None:
         if part == studies.FAR_CLOCK:
             for course in far_races.COURSES:
                 if course.task in options.tasks:
-                    _run_missing_far_heats(options, course, cache)
-        for job in _jobs_of(part, store.read(options.json)):
-            is_wanted = _is_wanted(options, job) and job.method in options.methods
-            if is_wanted and not studies.run_of(job, store.read(options.json)):
-                store.extend(options, jobs.run, [(job, cache)], _DONE)
+                    _run_course(options, course, cache)
+        _run_missing(options, studies.PARTS[part], cache)
 
 
-def _needs_torchft(options: Namespace) -> bool:
-    trains = {studies.FAR_TUNING, studies.FAR_LOSSES} & set(options.parts)
-    runs = store.read(options.json)
-    courses = [each for each in far_races.COURSES if each.task in options.tasks]
-    has_races = studies.FAR_CLOCK in options.parts and not all(each.timed(runs) for each in courses)
-    return (bool(trains) and jobs.TORCHFT in options.methods) or has_races
+def _run_missing(options: Namespace, wanted: Sequence[jobs.Job], cache: Path) -> None:
+    for job in wanted:
+        is_wanted = (
+            _is_wanted(options, job) and ("auto" if job.prefix else job.method) in options.methods
+        )
+        if is_wanted and not studies.run_of(job, store.read(options.json)):
+            store.extend(options, jobs.run, [(job, cache)], _DONE)
 
 
 def _run_missing_heats(options: Namespace, race: races.Race, cache: Path) -> None:
@@ -68,26 +59,22 @@ def _run_missing_heats(options: Namespace, race: races.Race, cache: Path) -> Non
         store.extend(options, race.run, [(heat, cache) for heat in heats], _DONE)
 
 
-def _run_missing_far_heats(options: Namespace, course: far_races.Course, cache: Path) -> None:
+def _run_course(options: Namespace, course: far_races.Course, cache: Path) -> None:
     runs = store.read(options.json)
     if not course.contenders(runs):
         sys.exit(f"the task {course.task} lacks trials; run --parts {studies.FAR_TUNING} first")
-    if course.timed(runs):
+    race = course.race(runs)
+    if race and len(studies.runs_of(race.jobs(), runs)) == len(race.jobs()):
         return
-    processor = jobs.processor()
-    if processor not in course.races(runs):
-        runs = store.extend(options, jobs.run, [(course.pace, cache)], _DONE)
-    _run_missing_heats(options, course.races(runs)[processor], cache)
-
-
-def _jobs_of(part: str, runs: Sequence[store.Run]) -> list[jobs.Job]:
-    """Return the jobs of a part that run one by one. Those of a far link follow its race."""
-    far = [found.race for course in far_races.COURSES if (found := course.timed(runs))]
-    if part == studies.FAR_CLOCK:
-        return [race.job(each) for race in far for each in (*race.apart, *race.extrapolated)]
-    if part == studies.FAR_LOSSES:
-        return [job for race in far for job in race.loss_jobs()]
-    return studies.PARTS[part]
+    for run in course.runs_alone(runs):
+        if run["processor"] != jobs.processor():
+            sys.exit(
+                f"{options.json} has times of the task {course.task} from an {run['processor']}, "
+                f"which cannot be compared with this processor's; write --json with a new file"
+            )
+    missing = [job for job in course.jobs_alone if not studies.exact_run_of(job, runs)]
+    runs = store.extend(options, jobs.run, [(job, cache) for job in missing], _DONE)
+    _run_missing(options, course.race(runs).jobs(), cache)
 
 
 def _is_wanted(options: Namespace, job: jobs.Job | races.Race) -> bool:
@@ -101,7 +88,13 @@ def main() -> None:
     add("--parts", nargs="+", choices=studies.PARTS, default=list(studies.PARTS), help="to run")
     add("--tasks", nargs="+", choices=jobs.TASKS, default=list(jobs.TASKS), help="to run")
     add("--launchers", nargs="+", choices=LAUNCHERS, help="to run; all by default")
-    add("--methods", nargs="+", choices=_METHODS, default=_METHODS, help="to run outside races")
+    add(
+        "--methods",
+        nargs="+",
+        choices=_METHODS,
+        default=_METHODS,
+        help="to run, unless they take turns",
+    )
     add("--figure", type=Path, default=Path("runs/real_size.png"), help="minutes over links")
     options = store.parse(parser)
     if not options.kept:

@@ -1,52 +1,69 @@
-"""The races behind far links. Their settings and their bandwidths follow from stored runs."""
+"""The races behind far links. Their settings and their bandwidths follow from stored runs.
+
+`auto` times its own steps, and would count another job's turn as one of them. So each job has the
+cores to itself, and runs once with each seed. `auto` runs whole jobs. A rival's steps take the same
+time throughout a training, and its loss does not depend on the link. So a shorter job gives its
+time, and a whole one on a fast link its loss.
+"""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
-from itertools import chain
+from dataclasses import dataclass
+from statistics import fmean
 
 from benchmarks import network
 from benchmarks.common.store import Run
 from benchmarks.real_size import far_rivals, jobs, measures
+from benchmarks.real_size.far_rivals import AUTO
 from benchmarks.real_size.jobs import FOUR_NODES, TASKS, Job
-from benchmarks.real_size.races import ALONE, Heat, Race
 from benchmarks.real_size.rivals import FP16, FP32, TUNING_SEED, Contender
-from benchmarks.real_size.studies import run_of
+from benchmarks.real_size.studies import exact_run_of, run_of
 
 SEEDS = 0, 1
+LINK_BOUND = "PowerSGD", "fp16"
+"""The link alone decides the steps of these methods, so a few of them are enough."""
+_SHORT = 1 / 3
+"""With this length, the last three epochs have a whole number of rounds, or nearly so."""
+_TIMED_LENGTHS = {jobs.SPARSELOCO: _SHORT, jobs.TORCHFT: _SHORT} | dict.fromkeys(LINK_BOUND, 0.025)
 _BLOCKING = jobs.SPARSELOCO, "PowerSGD"
-_EXTRAPOLATED = "PowerSGD", "fp16"
 _LONGEST = 2
 """No contender takes more than this multiple of the task's steps."""
-_IN_MEMORY = {"gpt": 16, FOUR_NODES: 8, "resnet": 4, "vit": 2}
-"""For each task, the number of jobs that fit into 24 GB together."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class FarRace(Race):
-    """A race on one seed. Further jobs, which are not timed, give the losses of another."""
+@dataclass(frozen=True)
+class FarRace:
+    """The contenders of a course, and the rate of its link in Mbit/s."""
 
     course: Course
+    contenders: Sequence[Contender]
+    mbit: float
 
-    @property
-    def title(self) -> str:
-        return self.course.title
-
-    def job(self, contender: Contender) -> Job:
-        return replace(super().job(contender), round_trip=self.course.round_trip)
+    def job(self, contender: Contender, seed: int) -> Job:
+        """Return the job that gives a contender's time."""
+        task = self.course.task
+        return Job(
+            task,
+            "torchrun",
+            contender.method,
+            seed,
+            TASKS[task].nodes,
+            self.mbit,
+            contender.flags,
+            _TIMED_LENGTHS.get(contender.method, contender.length),
+            self.course.round_trip,
+            contender.prefix,
+        )
 
     def loss_job(self, contender: Contender, seed: int) -> Job:
-        """Return the job that gives a loss. Only our methods adapt to the link, and need it."""
-        if contender in far_rivals.OURS:
-            return replace(self.job(contender), seed=seed)
-        return (FP32 if contender == FP16 else contender).job(self.task, seed)
+        """Return the job that gives its loss, which is the timed one if that is whole."""
+        if contender.prefix:
+            return self.job(contender, seed)
+        return (FP32 if contender == FP16 else contender).job(self.course.task, seed)
 
-    @property
-    def contenders(self) -> list[Contender]:
-        """All but the job without a network."""
-        return [each for each in chain(self.apart, *self.heats, self.extrapolated) if each != ALONE]
-
-    def loss_jobs(self) -> list[Job]:
-        return [self.loss_job(each, seed) for seed in SEEDS for each in self.contenders]
+    def jobs(self) -> list[Job]:
+        """Return all jobs. Those whose times are compared follow each other."""
+        pairs = [(contender, seed) for seed in SEEDS for contender in self.contenders]
+        timed = [self.job(*pair) for pair in pairs]
+        return list(dict.fromkeys([*timed, *(self.loss_job(*pair) for pair in pairs)]))
 
 
 @dataclass(frozen=True)
@@ -68,45 +85,44 @@ class Course:
         return f"{TASKS[self.task].model}, link {self.link}{delay}"
 
     @property
-    def pace(self) -> Job:
-        """The short job without a network whose step sets the bandwidths on a processor."""
-        nodes = TASKS[self.task].nodes
-        return Job(self.task, "python", jobs.NO_NETWORK, TUNING_SEED, nodes, length=0.25)
+    def is_headline(self) -> bool:
+        """Whether all rivals take part. In the other courses, only the one with the best trial."""
+        return self.task == "gpt" and not self.round_trip
 
-    def contenders(self, runs: Sequence[Run]) -> Heat:
-        """Return the contenders, or none unless all trials have run.
+    @property
+    def jobs_alone(self) -> list[Job]:
+        """The jobs without a network, whose step sets the bandwidth. Those on images are short."""
+        task = TASKS[self.task]
+        length = _SHORT if task.recipe else 1
+        return [
+            Job(self.task, "python", jobs.NO_NETWORK, seed, task.nodes, length=length)
+            for seed in SEEDS
+        ]
 
-        The GPT on two nodes meets all rivals. The other tasks meet the one with the best trial.
-        """
+    def runs_alone(self, runs: Sequence[Run]) -> list[Run]:
+        """Return the runs of those jobs that have one."""
+        return [run for job in self.jobs_alone if (run := exact_run_of(job, runs))]
+
+    def contenders(self, runs: Sequence[Run]) -> list[Contender]:
+        """Return the contenders, or none unless all trials have run."""
         best = [self.best(runs, tried) for tried in far_rivals.TRIALS[self.task]]
         if not all(best):
-            return ()
-        if self.task != "gpt":
-            return ALONE, far_rivals.LOW_RANK, self._stretched(runs, self.best(runs, best))
-        return ALONE, far_rivals.LOW_RANK, *(self._stretched(runs, each) for each in best), FP16
+            return []
+        if self.is_headline:
+            return [AUTO, *(self._stretched(runs, each) for each in best), FP16]
+        if self.round_trip:  # the trials do not show it, and SparseLoCo sends the fewest messages
+            return [AUTO, *far_rivals.BEHIND_ROUND_TRIP, self._stretched(runs, best[0])]
+        return [AUTO, self._stretched(runs, self.best(runs, best))]
 
-    def races(self, runs: Sequence[Run]) -> dict[str, FarRace]:
-        """Return the race for each processor whose pace is known.
-
-        The link alone decides the steps of PowerSGD and fp16, so a few of them are enough.
-        """
+    def race(self, runs: Sequence[Run]) -> FarRace | None:
+        """Return the race, once the trials and the jobs without a network have run."""
         contenders = self.contenders(runs)
-        short = [each for each in contenders if each.method in _EXTRAPOLATED]
-        whole = tuple(each for each in contenders if each not in short)
-        size = _IN_MEMORY[self.task]
-        heats = [whole[first : first + size] for first in range(0, len(whole), size)]
-        apart = [far_rivals.AUTO] if self.task == "gpt" and not self.round_trip else []
-        return {
-            run["processor"]: FarRace(
-                self.task, "torchrun", self._mbit(run), SEEDS[0], heats, short, apart, course=self
-            )
-            for run in runs
-            if heats and Job.of(run) == self.pace
-        }
-
-    def timed(self, runs: Sequence[Run]) -> measures.Timed | None:
-        """Return the race with its runs, if some processor has completed it."""
-        return next(measures.timed(runs, [*self.races(runs).values()]), None)
+        alone = self.runs_alone(runs)
+        if not contenders or len(alone) < len(SEEDS):
+            return None
+        seconds = self.link * fmean(map(measures.step_seconds, alone))
+        bandwidth = network.bandwidth_for(4 * TASKS[self.task].parameters, seconds)
+        return FarRace(self, contenders, mbit=round(8 * bandwidth / 1e6, 2))
 
     def best(self, runs: Sequence[Run], tried: Sequence[Contender]) -> Contender | None:
         """Return the trial that should reach fp32's loss first, unless some have not run."""
@@ -117,8 +133,6 @@ class Course:
     def _stretched(self, runs: Sequence[Run], best: Contender) -> Contender:
         """Return a trial with about the steps that it needs for fp32's loss."""
         length = min(max(self._steps(runs, best), 1), _LONGEST)
-        if self.round_trip and best.method == "PowerSGD":  # each bucket takes three all-reduces
-            best = replace(best, flags=f"{best.flags} --buckets 1")
         return best.longer(round(20 * length) / 20)
 
     def _steps(self, runs: Sequence[Run], trial: Contender) -> float:
@@ -132,11 +146,6 @@ class Course:
         on_link = self.link * share_of_bytes(run, self.task)
         return 1 + on_link if trial.method in _BLOCKING else max(1, on_link)
 
-    def _mbit(self, pace: Run) -> float:
-        seconds = self.link * measures.step_seconds(pace)
-        bandwidth = network.bandwidth_for(4 * TASKS[self.task].parameters, seconds)
-        return round(8 * bandwidth / 1e6, 2)
-
 
 def share_of_bytes(run: Run, task: str) -> float:
     """Return the bytes that a node is charged for in a step, as a share of the model in fp32.
@@ -148,9 +157,9 @@ def share_of_bytes(run: Run, task: str) -> float:
     return more * run["sent"] / job.credit / job.steps / (4 * TASKS[task].parameters)
 
 
-_GPT_LINKS = (30, 0), (100, 0), (300, 0), (100, 100)
 COURSES = (
-    *(Course(task, *link) for task in ("gpt", FOUR_NODES) for link in _GPT_LINKS),
-    Course("resnet", 100),
+    *(Course("gpt", link) for link in (30, 100, 300, 1000)),
+    Course("gpt", 100, round_trip=100),
+    Course(FOUR_NODES, 300),
     Course("vit", 100),
 )

@@ -1,7 +1,7 @@
 """The tables and the picture of the races behind far links. A table without runs is left out."""
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -10,24 +10,25 @@ from typing import Any, NamedTuple
 
 from benchmarks.common import report
 from benchmarks.common.store import Run
-from benchmarks.real_size import far_races, far_rivals, jobs, measures
-from benchmarks.real_size.far_races import COURSES, Course, share_of_bytes
+from benchmarks.real_size import far_rivals, jobs, measures
+from benchmarks.real_size.far_races import COURSES, LINK_BOUND, SEEDS, Course, share_of_bytes
+from benchmarks.real_size.far_rivals import AUTO
 from benchmarks.real_size.jobs import TASKS, Job, on_two_nodes
-from benchmarks.real_size.measures import Timed, loss_of, step_seconds
-from benchmarks.real_size.races import ALONE
+from benchmarks.real_size.measures import loss_of, step_seconds
 from benchmarks.real_size.rivals import FP16, FP32, TUNING_SEED, Contender
 from benchmarks.real_size.studies import run_of, runs_of
 
 _BYTES = "bytes ÷ fp32's"
-_RIVALS = jobs.SPARSELOCO, jobs.TORCHFT, "PowerSGD"
-_NAMES = {each: each for each in _RIVALS} | {
+_NAMES = {
+    jobs.SPARSELOCO: "SparseLoCo",
     jobs.TORCHFT: "torchft's Streaming DiLoCo",
+    "PowerSGD": "PowerSGD",
     "fp16": "DDP's fp16 hook",
 }
-_EXTRAPOLATED = _NAMES["PowerSGD"], _NAMES["fp16"]
+_FASTEST = AUTO.title, *(name for method, name in _NAMES.items() if method not in LINK_BOUND)
 _ESTIMATED = (
-    "Each point is one timed job, whose remaining difference from DDP's loss is\n"
-    "converted into steps. Dashed curves are extrapolated from 12 steps."
+    "Each point is the mean of two timed jobs, whose remaining difference from DDP's\n"
+    "loss is converted into steps. The rivals are extrapolated from 160 steps, or 12 if dashed."
 )
 
 
@@ -54,91 +55,99 @@ def trials(runs: Sequence[Run], task: str) -> str:
 
 
 class Result(NamedTuple):
-    """What a contender has reached in a race.
+    """What a contender has reached in a race. Each list has one entry for each seed.
 
     Attributes:
-        losses: Its whole runs, for the seeds that have one.
+        losses: Its whole runs.
         differences: Their losses minus fp32's.
-        seconds: Its job, with the steps that it would need for fp32's loss.
+        timed: Its timed runs.
+        seconds: Those jobs, with the steps that they would need for fp32's loss.
     """
 
     contender: Contender
     losses: list[Run]
     differences: list[float]
-    seconds: float
+    timed: list[Run]
+    seconds: list[float]
+
+    @property
+    def name(self) -> str:
+        """The title without the settings, which a rival changes with the link."""
+        return _NAMES.get(self.contender.method, self.contender.title)
 
 
-def results(runs: Sequence[Run], found: Timed) -> Iterator[Result]:
-    """Yield the result of each contender that has a time and a loss."""
-    race = found.race
-    for contender in race.contenders:
-        if contender not in found.runs:
-            continue
-        losses = runs_of((race.loss_job(contender, seed) for seed in far_races.SEEDS), runs)
-        baselines = runs_of((FP32.job(race.task, run["seed"]) for run in losses), runs)
-        differences = [
-            loss_of(own) - loss_of(of) for own, of in zip(losses, baselines, strict=True)
-        ]
-        if differences:
-            factor = measures.step_factor(runs, on_two_nodes(race.task), fmean(differences))
-            yield Result(contender, losses, differences, found.seconds(contender, factor))
+def results(runs: Sequence[Run], course: Course) -> list[Result]:
+    """Return the result of each contender that has a time and a loss with all seeds."""
+    race = course.race(runs)
+    baselines = runs_of((FP32.job(course.task, seed) for seed in SEEDS), runs)
+    found = []
+    for contender in race.contenders if race else ():
+        timed = runs_of((race.job(contender, seed) for seed in SEEDS), runs)
+        losses = runs_of((race.loss_job(contender, seed) for seed in SEEDS), runs)
+        if len(timed) == len(losses) == len(baselines) == len(SEEDS):
+            pairs = zip(losses, baselines, strict=True)
+            differences = [loss_of(own) - loss_of(baseline) for own, baseline in pairs]
+            factor = measures.step_factor(runs, on_two_nodes(course.task), fmean(differences))
+            steps = factor * Job.of(losses[0]).steps
+            seconds = [measures.job_seconds(run, run, steps) for run in timed]
+            found.append(Result(contender, losses, differences, timed, seconds))
+    return found
+
+
+def _seconds_alone(runs: Sequence[Run], course: Course) -> float:
+    steps = FP32.job(course.task, SEEDS[0]).steps
+    return fmean(measures.job_seconds(run, run, steps) for run in course.runs_alone(runs))
+
+
+def _each(figures: Iterable[float], form: str) -> str:
+    return ", ".join(format(figure, form) for figure in figures)
 
 
 def times(runs: Sequence[Run], course: Course) -> str:
-    """Return the losses, the bytes and the times of a course whose race is complete."""
-    found = course.timed(runs)
-    if found is None:
+    """Return the losses, the bytes and the times of a course, with a figure for each seed."""
+    found = results(runs, course)
+    if not found:
         return ""
-    alone = found.seconds(ALONE)
+    alone = _seconds_alone(runs, course)
+    step = fmean(map(step_seconds, course.runs_alone(runs)))
     rows = [
         [
             contender.title,
             str(Job.of(losses[0]).steps),
-            ", ".join(f"{each:+.3f}" for each in differences),
+            _each(differences, "+.3f"),
             "1/2" if contender == FP16 else _bytes(losses, course.task),
-            f"{step_seconds(found.runs[contender]) / step_seconds(found.runs[ALONE]):.2f}",
-            f"{found.seconds(contender) / alone:.2f}",
-            f"**{seconds / alone:.2f}**",
+            _each((step_seconds(run) / step for run in timed), ".2f"),
+            _each((each / alone for each in seconds), ".2f"),
         ]
-        for contender, losses, differences, seconds in results(runs, found)
+        for contender, losses, differences, timed, seconds in found
     ]
-    trained = "steps", "loss minus fp32's, for each seed", _BYTES
-    ratios = "step ÷ no network", "whole job ÷ no network", "time to fp32's loss ÷ no network"
-    return report.markdown(
-        [f"{course.title} (measured: {found.link:.0f})", *trained, *ratios], rows
-    )
-
-
-def _name(contender: Contender) -> str:
-    """Return the title without the settings, which a rival changes with the link."""
-    if contender in far_rivals.OURS:
-        return contender.title
-    return _NAMES[contender.method]
+    title = f"{course.title}, {found[0].timed[0]['mbit']} Mbit/s"
+    ratios = "step ÷ no network", "time to fp32's loss ÷ no network"
+    return report.markdown([title, "steps", "loss minus fp32's", _BYTES, *ratios], rows)
 
 
 def overview(runs: Sequence[Run]) -> str:
-    """Return each course's times to fp32's loss, and the losses and bytes of low-rank messages."""
-    names = [_name(far_rivals.LOW_RANK), *(_NAMES[each] for each in _RIVALS)]
+    """Return each course's times to fp32's loss, and the losses and bytes of `auto`."""
     rows = []
     for course in COURSES:
-        if found := course.timed(runs):
-            by_name = {_name(each.contender): each for each in results(runs, found)}
-            ratios = {name: each.seconds / found.seconds(ALONE) for name, each in by_name.items()}
-            cells = (f"{ratios[name]:.2f}" if name in ratios else "" for name in names)
-            ours = by_name[_name(far_rivals.LOW_RANK)]
-            losses = ", ".join(f"{each:+.3f}" for each in ours.differences)
-            rows.append([course.title, *cells, f"{losses}; {_bytes(ours.losses, course.task)}"])
-    last = "low rank: loss minus DDP's; bytes"
-    return report.markdown(["time to DDP's loss ÷ no network", *names, last], rows) if rows else ""
+        by_name = {each.name: each for each in results(runs, course)}
+        if ours := by_name.get(AUTO.title):
+            alone = _seconds_alone(runs, course)
+            ratios = {name: f"{fmean(each.seconds) / alone:.2f}" for name, each in by_name.items()}
+            last = f"{_each(ours.differences, '+.3f')}; {_bytes(ours.losses, course.task)}"
+            rows.append([course.title, *(ratios.get(name, "") for name in _FASTEST), last])
+    last = "`auto`: loss minus DDP's; bytes"
+    return (
+        report.markdown(["time to DDP's loss ÷ no network", *_FASTEST, last], rows) if rows else ""
+    )
 
 
 def minutes(runs: Sequence[Run]) -> dict[str, dict[int, float]]:
     """Return each contender's minutes to fp32's loss on the GPT with two nodes, by the link."""
     by_name: dict[str, dict[int, float]] = {}
     for course in COURSES:
-        found = course.timed(runs) if course.task == "gpt" and not course.round_trip else None
-        for result in results(runs, found) if found else ():
-            by_name.setdefault(_name(result.contender), {})[course.link] = result.seconds / 60
+        for result in results(runs, course) if course.is_headline else ():
+            by_name.setdefault(result.name, {})[course.link] = fmean(result.seconds) / 60
     return by_name
 
 
@@ -174,14 +183,14 @@ def _all_curves(by_name: dict[str, dict[int, float]], axes: Any) -> None:
 
 
 def _fastest_curves(by_name: dict[str, dict[int, float]], axes: Any) -> None:
-    timed = {name: own for name, own in by_name.items() if name not in _EXTRAPOLATED}
+    timed = {name: own for name, own in by_name.items() if name in _FASTEST}
     _curves(timed, axes, "The fastest, enlarged")
     axes.set_ylim(bottom=0)
 
 
 def _curves(by_name: dict[str, dict[int, float]], axes: Any, title: str) -> None:
     for (name, own), colour in zip(by_name.items(), report.COLOURS[1:], strict=False):
-        line = "o--" if name in _EXTRAPOLATED else "o-"
+        line = "o-" if name in _FASTEST else "o--"
         axes.plot(list(own), list(own.values()), line, color=colour, label=name.replace("`", ""))
     labels = {
         "xlabel": "link: the steps that an all-reduce in fp32 takes",

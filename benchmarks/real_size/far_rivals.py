@@ -32,21 +32,24 @@ def _flags(**settings: object) -> str:
 
 
 AUTO = Contender("`auto`", "fp32", prefix="auto")
-LOW_RANK = Contender(
-    'low rank, `max_bytes="link"`',
-    "controlled_streaming",
-    _flags(exact_mean=False, compress="low_rank", max_bytes="link"),
+"""The unedited script of the baseline under the prefix. It gets no trials."""
+_BUDGET = 'controlled_streaming(max_bytes="link", exact_mean=False, {})'
+_LOW_RANK = 'compress="low_rank", min_share=0.0625, max_share=0.125'
+BEHIND_ROUND_TRIP = (
+    Contender("longer rounds", "fp32", prefix=_BUDGET.format(f"{_LOW_RANK}, round_trip=2")),
+    Contender("signs", "fp32", prefix=_BUDGET.format("max_exchanges=0")),
 )
-OURS = AUTO, LOW_RANK
-"""They get no trials, and the same arguments behind every link. Like the rivals, they evaluate
-without an exact mean."""
+"""`auto` waits for a round in every step. These show what it forgoes to keep DDP's loss."""
 
 _GPT_OUTER = (0.4, 0.9, 0.5), (0.7, 0.5, 0.5), (0.7, 0.5, 0.8), (1.0, 0.0, 0.5)
 _GPT_TORCHFT = [
     *(streaming_diloco(32, *outer) for outer in _GPT_OUTER),
-    *(streaming_diloco(period, 0.7, 0.5, 0.5) for period in (16, 80)),
+    *(streaming_diloco(period, 0.7, 0.5, 0.5) for period in (16, 80, 160, 240)),
 ]
-_GPT_POWERSGD = [*(powersgd(rank) for rank in (2, 4, 8, 16, 32)), powersgd(16, start=12)]
+_GPT_POWERSGD = [
+    *(powersgd(rank) for rank in (2, 4, 8, 16, 32, 1)),
+    *(powersgd(rank, start=12) for rank in (16, 1)),
+]
 
 
 def _sparseloco_trials(first: tuple[int, int], *others: tuple[int, int]) -> list[Contender]:
@@ -67,7 +70,7 @@ def _image_trials(over_senders: bool, outer: tuple[float, float, float]) -> list
 
 TRIALS: dict[str, Sequence[Sequence[Contender]]] = {
     "gpt": (
-        _sparseloco_trials((8, 32), (2, 32), (4, 8), (4, 32), (16, 32)),
+        _sparseloco_trials((8, 32), (2, 32), (4, 8), (4, 32), (16, 32), (8, 128), (16, 128)),
         _GPT_TORCHFT,
         _GPT_POWERSGD,
     ),

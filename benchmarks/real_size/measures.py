@@ -156,5 +156,5 @@ def timed(runs: Sequence[Run], races: Sequence[Race] = RACES) -> Iterator[Timed]
     for race in races:
         found = race.runs_in(runs)
         if found:
-            others = {one: run_of(race.job(one), runs) for one in (*race.apart, *race.extrapolated)}
+            others = {one: run_of(race.job(one), runs) for one in race.extrapolated}
             yield Timed(race, {each: run for each, run in others.items() if run} | found)

@@ -33,7 +33,6 @@ class Race:
     Attributes:
         heats: The groups of contenders that fit into memory together, and take turns.
         extrapolated: Contenders whose time the link alone decides. They run a few steps, apart.
-        apart: Contenders that time their own steps, and so run whole jobs without taking turns.
     """
 
     task: str
@@ -42,7 +41,6 @@ class Race:
     seed: int
     heats: Sequence[Heat]
     extrapolated: Sequence[Contender] = ()
-    apart: Sequence[Contender] = ()
 
     @property
     def title(self) -> str:
@@ -60,7 +58,6 @@ class Race:
             mbit=self.mbit,
             flags=contender.flags,
             length=0.025 if is_short else contender.length,
-            prefix=contender.prefix,
         )
 
     def _launcher(self, contender: Contender) -> str:

@@ -1,24 +1,57 @@
-"""torchft's Streaming DiLoCo on a node of `network.cluster`. No other module needs torchft."""
+"""torchft's Streaming DiLoCo, for workers that never change. No other module needs torchft.
 
-import socket
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from datetime import timedelta
+torchft has no build of its Rust part for this Python. That part lets workers come and go, and
+`DiLoCo` reaches it only through its manager. So we load torchft's own `DiLoCo` from the wheel that
+`make test` unpacks, and give it `FixedWorkers`. That spares it the messages of a quorum.
+"""
 
-import torch
+import sys
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from importlib import import_module
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
-from torchft import Manager, ProcessGroupGloo
-from torchft.checkpointing.pg_transport import PGTransport
-from torchft.coordination import LighthouseServer
-from torchft.local_sgd import DiLoCo
 
-from benchmarks import network
+_TORCHFT = Path(sys.prefix, "torchft", "torchft")
 
-_LIGHTHOUSE = f"{network.address(0)}:29510"
-_PATIENCE = timedelta(hours=3)
-"""A job that is suspended between its turns must not take its workers for dead."""
+
+class FixedWorkers:
+    """What `DiLoCo` asks of torchft's `Manager`, for the ranks of a job without faults."""
+
+    _use_async_quorum = False
+
+    def __init__(self) -> None:
+        self._group = dist.new_group()  # as in torchft, its messages do not delay the script's
+        self._commits = 0
+
+    def allreduce(self, tensor: Tensor, should_quantize: bool) -> dist.Work:
+        return dist.all_reduce(tensor.div_(self._group.size()), group=self._group, async_op=True)
+
+    def should_commit(self) -> bool:
+        self._commits += 1
+        return True
+
+    def current_step(self) -> int:
+        return self._commits
+
+    def start_quorum(self, *_: Any) -> None:
+        """The quorum is always whole, and no worker has to recover another's state."""
+
+    register_state_dict_fn = allow_state_dict_read = disallow_state_dict_read = start_quorum
+
+
+def _import_diloco() -> Any:
+    """Import it without torchft's `__init__` and `manager`, both of which need the Rust part."""
+    package = sys.modules["torchft"] = ModuleType("torchft")
+    package.__path__ = [str(_TORCHFT)]
+    manager = sys.modules["torchft.manager"] = ModuleType("torchft.manager")
+    manager.Manager = FixedWorkers
+    return import_module("torchft.local_sgd").DiLoCo
 
 
 def split(parameters: Sequence[nn.Parameter], count: int) -> list[nn.ParameterList]:
@@ -33,7 +66,6 @@ def split(parameters: Sequence[nn.Parameter], count: int) -> list[nn.ParameterLi
     return fragments
 
 
-@contextmanager
 def rounds(
     fragments: list[nn.ParameterList],
     inner: Optimizer,
@@ -41,68 +73,19 @@ def rounds(
     period: int,
     delay: int,
     mixing: float,
-) -> Iterator[None]:
+) -> AbstractContextManager[Any]:
     """Within this context, the steps of the inner optimizer also average the fragments.
 
     Each fragment is sent once in `period` steps, and is applied `delay` steps later. The worker
     then keeps the share `mixing` of its own weights.
     """
-    with (
-        _manager() as manager,
-        DiLoCo(
-            manager,
-            fragments,
-            inner,
-            outer,
-            sync_every=period,
-            use_bucketization=True,
-            fragment_sync_delay=delay,
-            fragment_update_alpha=mixing,
-        ),
-    ):
-        yield
-
-
-@contextmanager
-def _manager() -> Iterator[Manager]:
-    """Make this rank a replica group of its own. Rank 0 also runs the lighthouse.
-
-    The lighthouse and the store listen on the node's address. torchft lets its manager listen on
-    all addresses, which in a node's namespace are only that one and the loopback.
-    """
-    rank, size = dist.get_rank(), dist.get_world_size()
-    host = network.address(rank)
-    listener = socket.create_server((host, 0))
-    _, port = listener.getsockname()
-    store = dist.TCPStore(host, port, is_master=True, master_listen_fd=listener.detach())
-    if rank == 0:
-        milliseconds = _PATIENCE // timedelta(milliseconds=1)
-        lighthouse = LighthouseServer(_LIGHTHOUSE, size, heartbeat_timeout_ms=milliseconds)
-    dist.barrier()
-    group = ProcessGroupGloo(_PATIENCE)
-    manager = Manager(
-        group,
-        load_state_dict=None,
-        state_dict=None,
-        min_replica_size=size,
-        use_async_quorum=False,
-        timeout=_PATIENCE,
-        quorum_timeout=_PATIENCE,
-        connect_timeout=_PATIENCE,
-        rank=0,
-        world_size=1,
-        store_addr=host,
-        store_port=store.port,
-        lighthouse_addr=f"http://{_LIGHTHOUSE}",
-        replica_id=str(rank),
-        hostname=host,
-        heartbeat_interval=timedelta(seconds=5),
-        checkpoint_transport=PGTransport(group, _PATIENCE, torch.device("cpu")),  # opens no server
-        init_sync=False,  # all ranks have built the model from one seed
-        max_retries=0,  # a failed round ends the job, where torchft would drop its steps
-        quorum_retries=3,
+    return _import_diloco()(
+        FixedWorkers(),
+        fragments,
+        inner,
+        outer,
+        sync_every=period,
+        use_bucketization=True,
+        fragment_sync_delay=delay,
+        fragment_update_alpha=mixing,
     )
-    yield manager
-    manager.shutdown()
-    if rank == 0:
-        lighthouse.shutdown()

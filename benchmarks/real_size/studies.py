@@ -40,8 +40,8 @@ def dppf() -> Iterator[Job]:
 CLOCK = "clock"
 """This part also has the races. Later parts use their losses."""
 FAR_TUNING = "far-tuning"
-FAR_CLOCK, FAR_LOSSES = "far-clock", "far-losses"
-"""The jobs of these parts follow from the trials of `FAR_TUNING`."""
+FAR_CLOCK = "far-clock"
+"""The jobs of this part follow from the trials of `FAR_TUNING`."""
 PARTS = {
     "scatter": [*rivals.noise()],
     "tuning": [*tuning(), *rivals.trials(), *rivals.step_trials()],
@@ -51,14 +51,17 @@ PARTS = {
     "dppf": [*dppf()],
     FAR_TUNING: [*far_rivals.trials()],
     FAR_CLOCK: [],
-    FAR_LOSSES: [],
 }
+
+
+def exact_run_of(job: Job, runs: Sequence[Run]) -> Run | None:
+    return next((run for run in runs if Job.of(run) == job), None)
 
 
 def run_of(job: Job, runs: Sequence[Run]) -> Run | None:
     """Return the run of a job. For one that is not timed, any run of the same training will do."""
     if job.mbit != FAST:
-        return next((run for run in runs if Job.of(run) == job), None)
+        return exact_run_of(job, runs)
     alike = select(runs, task=job.task, method=job.method, seed=job.seed, length=job.length)
     alike = [run for run in alike if run.get("prefix", "") == job.prefix]
     return next((run for run in alike if _training(run["flags"]) == _training(job.flags)), None)

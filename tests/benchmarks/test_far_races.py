@@ -1,19 +1,17 @@
 """Behind far links, the trials choose the settings, and all contenders are charged alike."""
 
 from dataclasses import asdict, replace
-from itertools import chain
 from pathlib import Path
 
 import pytest
 
 from benchmarks import network
+from benchmarks.common import store
 from benchmarks.common.store import Run
-from benchmarks.real_size import far_races, far_report, far_rivals, jobs, studies
+from benchmarks.real_size import far_races, far_report, far_rivals, jobs, report, studies
 from benchmarks.real_size.far_races import Course
-from benchmarks.real_size.jobs import FOUR_NODES, TASKS
-from benchmarks.real_size.races import ALONE
+from benchmarks.real_size.jobs import FOUR_NODES, TASKS, Job
 from benchmarks.real_size.rivals import FP32, TUNING_SEED, Contender
-from consensus_opt.integrations.from_json import method_from_json
 
 MODEL = 4 * TASKS["gpt"].parameters
 SPARSELOCO, TORCHFT, POWERSGD = far_rivals.TRIALS["gpt"]
@@ -24,9 +22,14 @@ def trial(contender: Contender, loss: float, share: float = 1) -> Run:
     return asdict(job) | {"loss": loss, "sent": share * MODEL * job.steps}
 
 
-def pace(processor: str, step: float) -> Run:
-    job = Course("gpt", 100).pace
-    return asdict(job) | {"processor": processor, "training": [step * job.iterations] * 4}
+def timed(job: Job, step: float, fixed: float) -> Run:
+    times = {"training": [step * job.iterations] * 4, "seconds": fixed + step * job.steps}
+    return asdict(job) | times | {"sent": 2 * MODEL}
+
+
+def alone(*steps: float) -> list[Run]:
+    pairs = zip(Course("gpt", 100).jobs_alone, steps, strict=False)
+    return [timed(job, step, fixed=2) for job, step in pairs]
 
 
 @pytest.fixture
@@ -50,20 +53,22 @@ def test_all_contenders_of_a_task_have_as_many_different_trials() -> None:
     assert not {job.seed for job in far_rivals.trials()} & set(far_races.SEEDS)
 
 
-def test_our_contenders_have_the_same_settings_behind_every_link(runs: list[Run]) -> None:
-    for link in 30, 300:
-        (race,) = Course("gpt", link).races([pace("any", 0.1), *runs]).values()
-        method = method_from_json(jobs.settings(race.job(far_rivals.LOW_RANK)))
-        assert method.control.follows_link
-        assert not method.exact_mean
+def test_auto_is_timed_by_the_command_of_the_readme(runs: list[Run], tmp_path: Path) -> None:
+    for link in 30, 1000:
+        race = Course("gpt", link).race([*alone(0.1, 0.1), *runs])
+        job = race.job(far_rivals.AUTO, seed=1)
+        assert job.steps == FP32.job("gpt", 1).steps
+        for line in jobs.commands(job, tmp_path, tmp_path):
+            assert line.startswith("consensus-opt run --method auto -- torchrun ")
+            assert " --baseline " in line
 
 
 def test_a_slower_link_chooses_fewer_bytes_and_more_steps(runs: list[Run]) -> None:
     """At link 100, a blocking step costs 2 or 1.5 * 1.1, and one that overlaps costs 1 or 1.5."""
-    chosen = {link: Course("gpt", link).contenders(runs)[2:4] for link in (30, 100, 300)}
-    assert chosen[30] == (SPARSELOCO[0], TORCHFT[0])
-    assert chosen[100] == (SPARSELOCO[1].longer(1.5), TORCHFT[0])
-    assert chosen[300] == (SPARSELOCO[1].longer(1.5), TORCHFT[0]), "a quarter of its bytes count"
+    chosen = {link: Course("gpt", link).contenders(runs)[1:3] for link in (30, 100, 300)}
+    assert chosen[30] == [SPARSELOCO[0], TORCHFT[0]]
+    assert chosen[100] == [SPARSELOCO[1].longer(1.5), TORCHFT[0]]
+    assert chosen[300] == [SPARSELOCO[1].longer(1.5), TORCHFT[0]], "a quarter of its bytes count"
     assert TORCHFT[1].longer(1.5) in Course("gpt", 1000).contenders(runs)
 
 
@@ -72,54 +77,69 @@ def test_powersgd_is_charged_for_the_all_reduce_of_four_nodes(runs: list[Run]) -
     assert Course(FOUR_NODES, 45).best(runs, POWERSGD) == POWERSGD[1]
 
 
-def test_no_race_starts_before_all_trials_have_run(runs: list[Run]) -> None:
-    assert Course("gpt", 100).races([pace("any", 0.1), *runs])
-    assert not Course("gpt", 100).races([pace("any", 0.1), *runs[:-1]])
+def test_no_race_starts_before_the_trials_and_the_jobs_without_a_network(runs: list[Run]) -> None:
+    assert Course("gpt", 100).race([*alone(0.1, 0.1), *runs])
+    assert not Course("gpt", 100).race([*alone(0.1, 0.1), *runs[:-1]])
+    assert not Course("gpt", 100).race([*alone(0.1), *runs])
 
 
-def test_each_processor_gets_the_bandwidth_at_which_it_faces_the_link(runs: list[Run]) -> None:
-    steps = {"fast": 0.05, "slow": 0.2}
-    runs += [pace(*each) for each in steps.items()]
-    races = Course("gpt", 100, round_trip=100).races(runs)
-    for processor, step in steps.items():
-        race = races[processor]
-        (link,) = {(job.mbit, job.round_trip) for job in map(race.job, chain(*race.heats))}
-        assert link == pytest.approx((8 * MODEL / network.PAYLOAD / step / 1e8, 100), rel=1e-3)
+def test_the_link_follows_from_the_mean_step_without_a_network(runs: list[Run]) -> None:
+    race = Course("gpt", 100, round_trip=100).race([*alone(0.1, 0.3), *runs])
+    (link,) = {(job.mbit, job.round_trip) for job in race.jobs() if job.mbit != jobs.FAST}
+    assert link == pytest.approx((8 * MODEL / network.PAYLOAD / 0.2 / 1e8, 100), rel=1e-3)
 
 
-def test_only_our_methods_need_the_link_for_a_loss(runs: list[Run]) -> None:
-    (race,) = Course("gpt", 100).races([pace("any", 0.1), *runs]).values()
-    ours = [job for job in race.loss_jobs() if job.mbit != jobs.FAST]
-    assert ours == [
-        replace(race.job(each), seed=seed) for seed in far_races.SEEDS for each in far_rivals.OURS
-    ]
-    assert not studies.run_of(ours[0], [asdict(replace(ours[0], mbit=5))])
-    assert not studies.run_of(FP32.job("gpt", 0), [asdict(ours[0])]), "it had the prefix"
+def test_each_cell_is_timed_with_both_seeds_and_gets_its_loss_from_whole_jobs(
+    runs: list[Run],
+) -> None:
+    race = Course("gpt", 100).race([*alone(0.1, 0.1), *runs])
+    behind_link = [job for job in race.jobs() if job.mbit != jobs.FAST]
+    assert [job.seed for job in behind_link] == [0] * 5 + [1] * 5
+    assert [job.steps for job in behind_link[:5]] == [480, 160, 160, 12, 12]
+    losses = [race.loss_job(each, seed=0) for each in race.contenders]
+    assert [job.steps for job in losses] == [480, 720, 480, 720, 480]
+    ours, *rivals = losses
+    assert ours == behind_link[0]
+    assert {job.mbit for job in rivals} == {jobs.FAST}
+    assert not studies.run_of(ours, [asdict(replace(ours, mbit=5))])
+    assert not studies.run_of(FP32.job("gpt", 0), [asdict(ours)]), "it had the prefix"
+
+
+def test_the_timed_epochs_of_a_rival_have_whole_rounds() -> None:
+    runs = store.read(report.KEPT)
+    for race in (each.race(runs) for each in far_races.COURSES if each.is_headline):
+        for rival in race.contenders[1:3]:
+            job = race.job(rival, seed=0)
+            settings = jobs.settings(job)
+            assert 3 * job.iterations % (settings["period"] // settings.get("fragments", 1)) == 0
+
+
+def test_the_stored_runs_have_each_race_whole() -> None:
+    runs = store.read(report.KEPT)
+    for course in far_races.COURSES:
+        found = far_report.results(runs, course)
+        assert [each.contender for each in found] == course.contenders(runs) != []
 
 
 def test_the_tables_charge_whole_jobs_and_the_steps_that_a_higher_loss_costs(
     runs: list[Run], tmp_path: Path
 ) -> None:
     course = Course("gpt", 30)
-    runs.append(pace("any", 0.1))
+    runs += alone(0.1, 0.1)
     assert not far_report.times(runs, course)
-    race = course.races(runs)["any"]
-    for contender in ALONE, *race.contenders:
-        job = race.job(contender)
-        step, fixed = (0.1, 2) if contender == ALONE else (0.15, 28)
-        found = {"training": [step * job.iterations] * 4, "seconds": fixed + step * job.steps}
-        found |= {"loss": 2.05, "sent": 2 * MODEL, "race": race.title, "processor": "any"}
-        runs.append(asdict(job) | found)
-    for job in race.loss_jobs():
+    race = course.race(runs)
+    for job in race.jobs():
         if not studies.run_of(job, runs):
-            runs.append(asdict(job) | {"loss": (2.05, 2.15)[job.seed], "sent": 2 * MODEL})
+            step = (0.1, 0.2)[job.seed]
+            runs.append(timed(job, step, fixed=28) | {"loss": (2.05, 2.15)[job.seed]})
     heading, _, *rows, fp16 = far_report.times(runs, course).splitlines()
-    assert heading.startswith("| GPT, link 30 (measured: 30) |")
+    assert heading.startswith(f"| GPT, link 30, {race.mbit} Mbit/s |")
     for contender, row in zip(race.contenders[:-1], rows, strict=True):
         share = "1/960" if contender.method == jobs.TORCHFT else "1/240"
-        figures = f"480 | +0.050, +0.150 | {share} | 1.50 | 2.00 | **{(28 + 1.5 * 72) / 50:.2f}**"
+        ratios = f"{(28 + 1.5 * 48) / 50:.2f}, {(28 + 1.5 * 96) / 50:.2f}"
+        figures = f"480 | +0.050, +0.150 | {share} | 1.00, 2.00 | {ratios}"
         assert row == f"| {contender.title} | {figures} |"
-    assert fp16 == "| fp16 | 480 | +0.000, +0.000 | 1/2 | 1.50 | 2.00 | **2.00** |"
+    assert fp16 == "| fp16 | 480 | +0.000, +0.000 | 1/2 | 1.00, 2.00 | 1.52, 2.48 |"
     assert "| `auto` | 2.3 |\n" in far_report.headline(runs)
     assert "| SparseLoCo | 2.3 |\n" in far_report.headline(runs)
     assert "| DDP's fp16 hook | **1.7** |" in far_report.headline(runs)

@@ -4,7 +4,6 @@ import math
 from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import replace
-from importlib.util import find_spec
 from itertools import product
 from pathlib import Path
 from statistics import fmean, pstdev
@@ -18,6 +17,7 @@ from benchmarks.real_size import far_rivals, jobs, text
 from benchmarks.real_size.jobs import TASKS
 from benchmarks.real_size.rivals import Contender
 from benchmarks.real_size.sparseloco import SparseLoCo
+from benchmarks.real_size.streaming_diloco import split
 from tests.benchmarks.test_network import as_root  # noqa: F401
 
 TILES = {(128, 192): (64, 64), (70, 3, 5, 5): (35, 25), (130,): (1, 26), (1,): (1, 1)}
@@ -146,10 +146,7 @@ def test_a_job_of_sparseloco_has_a_round_in_each_period_and_at_its_end(run: Call
     assert found["sent"] == pytest.approx(3 * TASKS["gpt"].parameters / 8 * 14 / 8, rel=0.05)
 
 
-@pytest.mark.skipif(not find_spec("torchft"), reason="needs the extra rivals")
 def test_a_job_of_torchft_follows_the_plain_statement_of_streaming_diloco(run: Callable) -> None:
-    from benchmarks.real_size.streaming_diloco import split
-
     found = run(far_rivals.streaming_diloco(period=8, lr=0.7, momentum=0.5, mixing=0.25))
     shared, *models = equal_models(3)
     fragments = [split(list(model.parameters()), 4) for model in (shared, *models)]

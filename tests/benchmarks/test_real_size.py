@@ -1,7 +1,6 @@
 """The study of ResNet-50 and ViT-B runs its jobs, and reads them rightly."""
 
 from dataclasses import asdict, replace
-from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -85,19 +84,11 @@ def test_dppf_meets_the_best_weight_decay_which_lies_between_worse_ones() -> Non
     assert studies.regularized("fp32", 0).flags == best["flags"]
 
 
-def heats_of(race: races.Race, runs: list[store.Run]) -> list[store.Run]:
-    """Return the runs of a race, which need not be complete."""
-    wanted = set(map(race.job, chain(*race.heats, race.extrapolated)))
-    return [run for run in runs if Job.of(run) in wanted]
-
-
 def test_each_kept_run_belongs_to_a_job() -> None:
     runs = store.read(report.KEPT)
     used = [studies.run_of(job, runs) for part in studies.PARTS.values() for job in part]
     used += [run for race in races.RACES for run in race.runs_in(runs).values()]
     for course in far_races.COURSES:
-        used += [run for run in runs if Job.of(run) == course.pace]
-        for race in course.races(runs).values():
-            used += [*heats_of(race, runs), *studies.runs_of(race.loss_jobs(), runs)]
+        used += [*course.runs_alone(runs), *studies.runs_of(course.race(runs).jobs(), runs)]
     assert runs
     assert [run for run in runs if run not in used] == []

@@ -9,7 +9,6 @@ inputs to bf16 where the processor has it, as those of a GPU round to TF32.
 
 import argparse
 import json
-import os
 import runpy
 import sys
 from collections.abc import Callable, Iterable
@@ -23,6 +22,7 @@ from imagenet_jobs import JOBS, Job
 from torch import Tensor, nn
 from torch.optim import SGD, Optimizer
 
+from benchmarks.real_size import streaming_diloco
 from benchmarks.real_size.sparseloco import SparseLoCo
 
 
@@ -74,8 +74,6 @@ class Torchft(Rival):
     """torchft's Streaming DiLoCo. It starts no round that the training is too short to apply."""
 
     def prepare(self, model: nn.Module, *arguments: Any) -> None:
-        from benchmarks.real_size import streaming_diloco
-
         super().prepare(model, *arguments)
         settings = self.settings
         self.shared = {each: each.detach().clone() for each in model.parameters()}
@@ -128,5 +126,3 @@ if __name__ == "__main__":
     JOBS["torch"] = partial(RIVALS[sys.argv[1]], settings)
     del sys.argv[:2]
     runpy.run_path(sys.argv[0], run_name="__main__")
-    sys.stdout.flush()
-    os._exit(0)  # a thread of torchft sometimes aborts the interpreter while that shuts down
