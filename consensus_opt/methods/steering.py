@@ -90,12 +90,12 @@ class Steering(Control):
     @property
     def rule(self) -> Rule:
         limits = self.max_bytes, self.max_exchanges
-        shares = {"min_share": self.min_share or 0.0, "max_share": self.max_share or math.inf}
+        least, most = self.min_share or 0.0, self.max_share or math.inf
         if self.share is not None:
-            return FixedShare(*limits, self.share, self.wait, **shares)
+            return FixedShare(*limits, self.share, self.wait, min_share=least, max_share=most)
         if self.target is not None:
-            return StepTarget(*limits, self.target, **shares)
-        return DefaultRule(*limits, self.tolerance, **shares)
+            return StepTarget(*limits, self.target, min_share=least, max_share=most)
+        return DefaultRule(*limits, self.tolerance, min_share=least, max_share=most)
 
     def size(self, state: SteeringState, parts: int) -> int:
         """Return how many of the model's parts the next exchange sends; one before any reading."""
