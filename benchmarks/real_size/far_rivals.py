@@ -79,7 +79,6 @@ TRIALS: dict[str, Sequence[Sequence[Contender]]] = {
         [streaming_diloco(period, *outer) for period, outer in product((16, 32), _GPT_OUTER[:2])],
         _GPT_POWERSGD[:4],
     ),
-    "resnet": _image_trials(over_senders=False, outer=_GPT_OUTER[1]),
     "vit": _image_trials(over_senders=True, outer=_GPT_OUTER[1]),
 }
 """For each task, the trials of SparseLoCo, torchft and PowerSGD. All have the same number."""
