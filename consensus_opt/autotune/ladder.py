@@ -38,7 +38,7 @@ _LEAST_SIGNS, _BUDGET_GAP = 0.5, 0.02
 _LOW_RANK_SHARE, _LOW_RANK_PARAMS = 1 / 16, 3.2e6
 """With this share, two workers kept the GPT of ``benchmarks.low_rank`` within the default gap."""
 _AMPLE = 2
-"""With this multiple of its least share, that GPT ends at DDP's loss. More only costs products."""
+"""With this multiple of its least share, that GPT ends at DDP's loss. More gained about 0.01."""
 _GAP_OF_A_LATE_STEP = 0.03
 """What each step of ``round_trip`` after the first added there."""
 _ROUND_TRIPS = 1, 2, 4, 8
