@@ -1,4 +1,4 @@
-"""Lightning: a DDP strategy that switches on the code of ``consensus-opt run``."""
+"""Lightning: a strategy for DDP or FSDP2 that switches on the code of ``consensus-opt run``."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -9,11 +9,11 @@ from wrapt import ObjectProxy
 from consensus_opt.integrations.from_json import MethodLike, as_method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.patching import importing, require
-from consensus_opt.prefix.switch import JobOfClass
+from consensus_opt.prefix.switch import JobOfClass, switch_on_for_fsdp
 from consensus_opt.rounds.agreement.handshake import Call
 
 with importing("lightning", "pip install 'consensus-opt[lightning]'"):
-    from lightning.pytorch.strategies import DDPStrategy
+    from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
 
 
 class ConsensusStrategy(DDPStrategy):
@@ -24,11 +24,18 @@ class ConsensusStrategy(DDPStrategy):
             wraps its optimizers itself.
         consensus: Further arguments of ConsensusOptimizer, such as ``{"replica_size": "node"}``.
             ``total_steps`` defaults to the Trainer's number of steps.
-        **kwargs: Passed to ``DDPStrategy``.
+        **kwargs: Passed to ``DDPStrategy``. If they have ``data_parallel_size``, the result is
+            a ``ModelParallelStrategy`` instead, for a module that shards itself with FSDP2.
     """
 
     optimizers: Any
     consensus_job: Any = None
+
+    def __new__(cls, *args: Any, **kwargs: Any) -> Any:
+        """Return a strategy of the kind whose arguments these are."""
+        if cls is ConsensusStrategy and "data_parallel_size" in kwargs:
+            return _ShardedStrategy(*args, **kwargs)
+        return super().__new__(cls)
 
     def __init__(
         self, method: MethodLike | None, consensus: Mapping[str, Any] | None = None, **kwargs: Any
@@ -42,9 +49,8 @@ class ConsensusStrategy(DDPStrategy):
     def setup_environment(self) -> None:
         """Make the job in the process that trains, which Lightning may have spawned."""
         super().setup_environment()
-        if self._consensus.get("replica_size") == "node":  # Lightning sets no LOCAL_WORLD_SIZE
-            self._consensus["replica_size"] = self.num_processes
-        self.consensus_job = self.consensus_job or JobOfClass(self._method, self._consensus)
+        consensus = _with_node_size(self._consensus, self.num_processes)
+        self.consensus_job = self.consensus_job or JobOfClass(self._method, consensus)
 
     def configure_ddp(self) -> None:
         """Wrap the model in DDP as Lightning does."""
@@ -66,6 +72,28 @@ class ConsensusStrategy(DDPStrategy):
             for optimizer in self._adopted:
                 stack.enter_context(optimizer.averaged())
             yield
+
+
+class _ShardedStrategy(ModelParallelStrategy):
+    """What ``ConsensusStrategy`` is under FSDP2."""
+
+    def __init__(
+        self, method: MethodLike, consensus: Mapping[str, Any] | None = None, **kwargs: Any
+    ) -> None:
+        super().__init__(**kwargs)
+        self._method = as_method(method)
+        self._consensus = dict(consensus or {})
+
+    def setup_environment(self) -> None:
+        """Patch the process that trains, before its module calls ``fully_shard``."""
+        super().setup_environment()
+        switch_on_for_fsdp(self._method, _with_node_size(self._consensus, self.num_processes))
+
+
+def _with_node_size(consensus: Mapping[str, Any], devices: int) -> Mapping[str, Any]:
+    """Resolve a ``"replica_size"`` of ``"node"``, because Lightning sets no LOCAL_WORLD_SIZE."""
+    is_node = consensus.get("replica_size") == "node"
+    return {**consensus, "replica_size": devices} if is_node else consensus
 
 
 class _Optimizer(ObjectProxy):  # type: ignore[type-arg]

@@ -114,7 +114,7 @@ class PrefixedJob:
 
     def evaluate(self) -> None:
         """Put the true mean in place, for an evaluation inside a framework's loop; collective."""
-        self.training.evaluate()
+        self.training.use_true_mean()
         self.script.show(lambda _: True)
 
     def resume_watch(self, models: Sequence[nn.Module]) -> None:

@@ -116,8 +116,8 @@ class Training:
         self._running = []
         self._in_loop = {}
 
-    def evaluate(self) -> None:
-        """Let the evaluation inside a framework's loop get the true mean; collective."""
+    def use_true_mean(self) -> None:
+        """Let an evaluation or a save inside a framework's loop get the true mean; collective."""
         for supervisor in self._in_loop or ():
             supervisor.use_true_mean()
 

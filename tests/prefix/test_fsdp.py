@@ -394,3 +394,10 @@ def test_our_trainer_switches_the_prefix_on(tmp_path: Path) -> None:
     output = output_of(*torchrun, "-m", "tests.prefix.fsdp_trainer", tmp_path, "ours")
     assert output.count("Training starts on 2 workers of 1 rank") == 2
     assert re.search(r"ended at step 5\..*dppf.*\n.*Time: 2 steps", output)
+
+
+def test_our_strategy_validates_saves_and_resumes_the_mean(tmp_path: Path) -> None:
+    torchrun = BIN / "torchrun", "--standalone", "--nproc-per-node", 2
+    output = output_of(*torchrun, "-m", "tests.prefix.fsdp_lightning", tmp_path)
+    assert output.count("Training starts on 2 workers of 1 rank") == 4
+    assert "has no effect" not in output

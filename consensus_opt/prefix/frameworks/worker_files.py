@@ -50,7 +50,8 @@ class Worker:
         self, job: PrefixedJob, models: Sequence[nn.Module], optimizers: Sequence[Any]
     ) -> None:
         is_served = job.is_on and dist.is_initialized() and dist.get_world_size() > 1
-        is_served = is_served and bool(models) and not any(map(_is_sharded, models))
+        self._is_sharded = is_served and any(map(_is_sharded, models))
+        is_served = is_served and bool(models) and not self._is_sharded
         self._job = job
         self._models = {f"model {i}": each for i, each in enumerate(models) if is_served}
         self._of_script = optimizers if is_served else ()
@@ -99,6 +100,8 @@ class Worker:
 
     def begin_save(self) -> None:
         """Let the framework save the true mean; raise unless all ranks are here. Collective."""
+        if self._is_sharded:
+            self._job.training.use_true_mean()
         for optimizer in self._differing if self.has_own_state else ():
             optimizer.workers.handshake(Call.SAVE)
             self._job.use_true_mean(optimizer)
