@@ -1,15 +1,10 @@
-"""Checks of the arguments of ``ConsensusOptimizer`` and of its calls."""
+"""Checks of the arguments of ``ConsensusOptimizer``."""
 
-import math
 from typing import Any
 
-import torch
-from torch import Tensor, nn
+from torch import nn
 
-from consensus_opt.compression.parameters import compressor
-from consensus_opt.log import warn
 from consensus_opt.methods.method import Method
-from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions.quasi_global_momentum import check_momentum
 from consensus_opt.transports.transport import Transport
 
@@ -55,38 +50,3 @@ def check_method(method: Any, optimizer: Any) -> None:
         )
     if method.state == "quasi_global":
         check_momentum(optimizer.param_groups)
-
-
-def warn_of_lost_state(context: Context, worker: int | None) -> None:
-    """Warn where an optimizer was loaded before it was wrapped, and so lacks some state.
-
-    Error feedback belongs to one worker. If all have loaded the state of the same ``worker``, as
-    from a script's own checkpoint, the resume is not exact in any order. The first round shows it.
-    """
-    method = context.method
-    text = (
-        "the optimizer was loaded before ConsensusOptimizer was made: the clock goes on, and {} "
-        "begins anew; to keep it, write optimizer.load_state_dict(...) after "
-        "ConsensusOptimizer(...)"
-    )
-    if method.keeps:
-        what = "the outer optimizer" if method.outer else "the centre"
-        warn(text.format(what), stacklevel=3)
-    elif compressor(method.compress, method.adds_differences).is_stateful:
-        if context.transport.batch:
-            warn(text.format("error feedback"), stacklevel=3)
-        else:
-            context.diagnostics.note("loaded early", text.format("error feedback"), worker)
-
-
-def one_number(value: Any, batch: tuple[int, ...]) -> Tensor:
-    """Return a number, or one for each stacked worker, in float64 and of shape ``batch``."""
-    each = f", or {batch[0]}, one for each stacked worker" if batch else ""
-    needed = f"mean_of() takes one number{each}; write optimizer.mean_of(loss.mean())"
-    try:
-        own = torch.as_tensor(value, dtype=torch.float64, device="cpu").detach()
-    except (TypeError, ValueError, RuntimeError) as error:
-        raise TypeError(f"value is {value!r}; {needed}") from error
-    if own.numel() not in (1, math.prod(batch)):
-        raise ValueError(f"value is of shape {tuple(own.shape)}; {needed}")
-    return own.reshape(batch if own.numel() > 1 else ()).expand(batch)

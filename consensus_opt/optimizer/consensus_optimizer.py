@@ -24,7 +24,7 @@ from consensus_opt.methods import Method
 from consensus_opt.methods.description.calls import as_call
 from consensus_opt.migrations import pickles
 from consensus_opt.optimizer import means, state_dicts
-from consensus_opt.optimizer.arguments import check_kinds, warn_of_lost_state
+from consensus_opt.optimizer.arguments import check_kinds
 from consensus_opt.optimizer.change import MethodChanges, keeper_for
 from consensus_opt.optimizer.choices import Choices
 from consensus_opt.optimizer.connection import Connection
@@ -37,8 +37,8 @@ from consensus_opt.optimizer.grad_scaler import (
 from consensus_opt.optimizer.join import joined, stop_with_others
 from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers
-from consensus_opt.optimizer.mean_model.snapshot import Overwritten
 from consensus_opt.optimizer.split_models import refuse_split_model, taken_for_replicas
+from consensus_opt.optimizer.start import Start, warn_of_lost_state
 from consensus_opt.optimizer.state_dicts import KEY
 from consensus_opt.optimizer.steps import steps
 from consensus_opt.optimizer.views import Models, Workers
@@ -50,15 +50,9 @@ from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring.telemetry import Sink, as_sinks
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.rounds import Rounds
-from consensus_opt.transports.tensors import can_be_averaged
 from consensus_opt.transports.transport import Transport
 
 _SETTINGS = (bool, int, float, str, Tensor, tuple, list, dict)
-_LEFT_APART = (
-    "an earlier ConsensusOptimizer has left the workers apart, and a new one would keep only "
-    "worker 0's weights. To go on from their mean, write optimizer.set_method(method) instead, or "
-    "call optimizer.synchronize() first; for worker 0's weights, pass broadcast=True"
-)
 
 
 class _OfInner:
@@ -175,21 +169,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
             self._load_own(carried)  # the optimizer was loaded before it was wrapped
             state_dicts.reassign(carried, self._keeper)
             warn_of_lost_state(self._keeper.context, carried["worker"])
-        self._start(earlier_rounds)
-
-    def _start(self, earlier_rounds: str) -> None:
-        """Compare the ranks, and give them rank 0's values; collective."""
-        keeper = self._keeper
-        untrained = self._untrained(self.models)
-        if earlier_rounds == "prefix":  # the script has believed in one model
-            keeper.checks.start([])
-            self.mean_model.synchronize("average")
-        is_ambiguous = earlier_rounds == "script" and keeper.broadcast is Broadcast.DEFAULT
-        values = keeper.start_values(untrained) if keeper.broadcast else []
-        keeper.checks.start(values, refusal=_LEFT_APART if is_ambiguous else "")
-        keeper.start_local([*keeper.context.engine.start_values(), *untrained])
-        keeper.expect_ddp()
-        prepare_start(keeper)
+        self._start.run(earlier_rounds)
 
     def _set_up(
         self, optimizer: Any, method: Method, models: list[nn.Module], engine: Engine | None = None
@@ -203,39 +183,18 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         self._scaled: ScaledStep | None = None
         self._last: Step | None = None
         refuse_inner_steps(self, optimizer)
-        inventory = Inventory(engine or Engine(optimizer), Models(models, self._add_models))
+        self._start = Start(self)
+        inventory = Inventory(engine or Engine(optimizer), Models(models, self._start.add_models))
         # Only a copy has no engine, and that is no member of an elastic job.
         keeper = keeper_for(inventory, method, Rounds if engine is None else find_rounds)
         vars(self).update(workers=Workers(keeper), mean_model=MeanModel(optimizer, keeper))
         self._connection = Connection(self, self.workers, self._is_scripts_own)
         self._changes = MethodChanges(self, self._connection)
         self._choices = Choices(self, self.workers, self._changes)
-        self._overwritten = Overwritten()
 
     @property
     def _keeper(self) -> Keeper:
         return self.workers.keeper
-
-    def _untrained(self, models: Sequence[nn.Module]) -> list[Tensor]:
-        """Return the tensors of these modules that the engine does not hold."""
-        engine = self._keeper.context.engine
-        held = {id(p) for p in (*engine.parameters(), *engine.weights())}
-        found = (t for model in models for t in (*model.parameters(), *model.buffers()))
-        return [t for t in found if id(t) not in held and can_be_averaged(t)]
-
-    def _add_models(self, models: Sequence[nn.Module]) -> None:
-        """Broadcast new modules from rank 0, unless training has begun."""
-        context = self._keeper.context
-        context.inventory.listen()
-        if (watch := self._keeper.route.watch) is not None:
-            watch.add(nn.ModuleList(models))
-        has_peers = context.transport.size * context.ranks_per_node > 1
-        if self._keeper.broadcast and self._last is None and has_peers:
-            tensors = self._untrained(models)
-            with self._overwritten.keeping(tensors):
-                self._keeper.checks.start(tensors, if_resumed=False)
-                if self.clock == 0:
-                    self._keeper.start_local(tensors)
 
     @property
     def inner(self) -> torch.optim.Optimizer:
@@ -366,7 +325,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         self._changes.before_step(self._scaled)
         if self._keeper.context.join == "stop":
             stop_with_others(self._keeper)
-        self._overwritten.values.clear()
+        self._start.end()
         step = self._scaled or Step(self._inner.step)
         vars(self)["_last"] = step
         if self.workers.skips_update:
@@ -692,7 +651,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         if own:
             self._load_own(state_dicts.unpacked(own, carried, self._keeper))
             if self.clock:
-                self._overwritten.restore()
+                self._start.restore_added()
         elif self._keeper.needs_own_state:
             self._keeper.reset_memory()
             if self._is_scripts_own:  # consensus-opt run counts the earlier steps in other ways

@@ -1,11 +1,12 @@
 """Means over the workers of a number, of outputs, and of squared distances; collective calls."""
 
+import math
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from consensus_opt.optimizer.arguments import one_number
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.keeper import Keeper
@@ -20,12 +21,25 @@ def of_number(keeper: Keeper, value: float | Tensor) -> float:
     """Return the mean of a number over all ranks."""
     context = keeper.context
     context.check_outside_join("mean_of()")
-    own = one_number(value, context.transport.batch)
+    own = _one_number(value, context.transport.batch)
     with context.guard.hold():
         keeper.checks.before_call(Call.MEAN_OF)
         own = context.transport.of_worker(own.unsqueeze(-1))
         rows = context.transport.gather(total(own, context.shards) / context.shards.size)
     return float(rows.mean())
+
+
+def _one_number(value: Any, batch: tuple[int, ...]) -> Tensor:
+    """Return a number, or one for each stacked worker, in float64 and of shape ``batch``."""
+    each = f", or {batch[0]}, one for each stacked worker" if batch else ""
+    needed = f"mean_of() takes one number{each}; write optimizer.mean_of(loss.mean())"
+    try:
+        own = torch.as_tensor(value, dtype=torch.float64, device="cpu").detach()
+    except (TypeError, ValueError, RuntimeError) as error:
+        raise TypeError(f"value is {value!r}; {needed}") from error
+    if own.numel() not in (1, math.prod(batch)):
+        raise ValueError(f"value is of shape {tuple(own.shape)}; {needed}")
+    return own.reshape(batch if own.numel() > 1 else ()).expand(batch)
 
 
 def of_outputs(keeper: Keeper, outputs: Tensor) -> Tensor:

@@ -1,14 +1,12 @@
 """A worker's own values, copied while the mean model is in their place (contract C11)."""
 
 import threading
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Sequence
 from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
 
-from consensus_opt.compression.checksums import checksum
 from consensus_opt.transports.tensors import can_be_averaged, in_memory_order, overwrite
 
 _OPEN: WeakSet[Snapshot] = WeakSet()
@@ -72,26 +70,6 @@ class Snapshot:
             self._storages[id(parameter)] = parameter, parameter.data
             if (grad := parameter.grad) is not None and grad.layout == torch.strided:
                 self._storages[id(grad)] = grad, grad.data
-
-
-class Overwritten:
-    """Values of an appended model that a broadcast replaced; restored if the run is a resume."""
-
-    def __init__(self) -> None:
-        self.values: list[tuple[Tensor, Tensor, Tensor]] = []
-
-    @contextmanager
-    def keeping(self, tensors: Sequence[Tensor]) -> Iterator[None]:
-        """Keep a CPU copy of each tensor that the block changes."""
-        before = [(t, in_memory_order(t).to("cpu", copy=True), checksum(t)) for t in tensors]
-        yield
-        self.values += [(t, own, now) for t, own, old in before if (now := checksum(t)) != old]
-
-    def restore(self) -> None:
-        """Restore the tensors that nobody has written since."""
-        for tensor, own, written in self.values:
-            if int(checksum(tensor)) == int(written):
-                overwrite(in_memory_order(tensor), own)
 
 
 def make_writable(models: Sequence[nn.Module]) -> None:
