@@ -26,7 +26,7 @@ from typing import Any
 
 from torch import nn
 
-from consensus_opt.checkpoint import drafts, folders, model_state
+from consensus_opt.checkpoint import drafts, folders, model_state, shared
 from consensus_opt.checkpoint.files import check_readable, read, stand_in, write
 from consensus_opt.checkpoint.marks import mark_of, marked, of_all_ranks
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
@@ -36,10 +36,7 @@ from consensus_opt.transports.transport import SoloTransport, Transport
 
 __all__ = ["latest", "load", "members", "read", "save", "save_mean", "worker_name", "write"]
 
-_FROZEN = "frozen.pt"
 _COMPLETE = "complete.pt"
-_MEAN = "mean.pt"
-_OPTIMIZER = "optimizer.pt"
 _SAVED = re.compile(r"(worker-\d+-of-\d+|complete|mean|frozen|optimizer)\.pt")
 
 
@@ -66,15 +63,13 @@ def save(
     """
     _check(optimizer, "save")
     optimizer.connect()  # the check of a round in flight may move the clock
-    if optimizer.method.keeps_workers_identical:
-        _handshake(optimizer, Call.SAVE)
-        _handshake(optimizer, Call.START)  # this takes the largest clock; they differ after a join
+    shared.files_of(optimizer).agree_on_clock()
     state = _step_folder(folder, optimizer.clock)
     return optimizer.workers.save_to(state, partial(_save, model, optimizer, extra, evaluate))
 
 
 def _save(
-    model: nn.Module, optimizer: ConsensusOptimizer, extra: Any, evaluate: Any, state: Path
+    model: nn.Module, optimizer: ConsensusOptimizer, extra: Any, evaluate: Any, folder: Path
 ) -> None:
     if optimizer.workers.is_left_out:
         return
@@ -82,42 +77,29 @@ def _save(
     _check_readable(
         transport, extra=extra, model=model.state_dict(), optimizer=optimizer.state_dict()
     )
-    with folders.saving(state, _SAVED, folders.ranks_of(transport)) as saving:
-        _write(model, optimizer, extra, evaluate, saving)
-
-
-def _write(
-    model: nn.Module, optimizer: ConsensusOptimizer, extra: Any, evaluate: Any, saving: folders.Save
-) -> None:
-    transport = optimizer.transport
-    state, mark = saving.target, saving.mark
+    files = shared.files_of(optimizer)
     others = _extra_parameters(model, optimizer)
-    number, files = _file_index(model, optimizer)
-    with optimizer.averaged():
-        mean_model = marked(optimizer.mean_model.state_dict_of(model), mark)
-        frozen = _write_shared(saving, mean_model, optimizer)
-        mean = copy.deepcopy(others.state_dict())
-        if evaluate is not None:
-            evaluate()
-    identical = {}
-    if optimizer.method.keeps_workers_identical:
-        identical = _write_optimizer(saving, optimizer)
-    with raise_on_all_ranks(transport, f"write {state}"):
-        own = optimizer.state_dict()
-        if identical:  # these have just been hashed, which takes as long as writing them
-            rest = model_state.of_optimizer(own) | model_state.placeholders(identical)
-            own = model_state.into_optimizer(own, rest)
-        worker = {
-            "model": model_state.omit(model.state_dict(), frozen),
-            "others": others.state_dict(),
-            "mean of others": mean,
-            "optimizer": own,
-            "extra": extra,
-        }
-        write(state / worker_name(number, files), marked(worker, mark))
-    with raise_on_all_ranks(transport, f"complete {state}"):
-        if saving.leads_disk:
-            write(state / _COMPLETE, files)
+    with folders.saving(folder, _SAVED, folders.ranks_of(transport)) as saving:
+        state = saving.target
+        number, count = _file_index(model, optimizer)
+        with optimizer.averaged():
+            frozen = files.write_mean(saving, optimizer.mean_model.state_dict_of(model))
+            mean_of_others = copy.deepcopy(others.state_dict())
+            if evaluate is not None:
+                evaluate()
+        identical = files.write_optimizer(saving)
+        with raise_on_all_ranks(transport, f"write {state}"):
+            worker = {
+                "model": model_state.omit(model.state_dict(), frozen),
+                "others": others.state_dict(),
+                "mean of others": mean_of_others,
+                "optimizer": model_state.omit_from_optimizer(optimizer.state_dict(), identical),
+                "extra": extra,
+            }
+            write(state / worker_name(number, count), marked(worker, saving.mark))
+        with raise_on_all_ranks(transport, f"complete {state}"):
+            if saving.leads_disk:
+                write(state / _COMPLETE, count)
 
 
 def load(
@@ -157,7 +139,7 @@ def _load(
     state = _find(folder, step, transport)
     if optimizer.workers.context.ranks_per_node > 1:
         _follow_saved_method(state, optimizer)
-    (number, files) = _file_index(model, optimizer)
+    number, files = _file_index(model, optimizer)
     with raise_on_all_ranks(transport, f"load {state}"):
         saved = read(state / _COMPLETE)
         paths = [state / worker_name(each, saved) for each in range(saved)]
@@ -167,10 +149,10 @@ def _load(
             # In an elastic job ranks change, and a node's disk has one file.
             is_usual = optimizer.workers.context.is_elastic
             path = present[0] if is_usual else stand_in(path, present, number)
-        worker = _read_worker(path)
+        worker = shared.read_worker(path)
         same = saved == files
-        takes_mean = not same and (present == paths or (state / _MEAN).exists())
-        weights = read(state / _MEAN) if takes_mean else worker["model"]
+        takes_mean = not same and (present == paths or (state / shared.MEAN).exists())
+        weights = read(state / shared.MEAN) if takes_mean else worker["model"]
         _check_one_save(state, {mark_of(worker), mark_of(weights if takes_mean else worker)})
     if not optimizer.workers.context.is_elastic:  # a node that has left saves by itself
         _check_one_save(state, of_all_ranks(transport, mark_of(worker)))
@@ -184,10 +166,7 @@ def _load(
         model_state.load_into(model, weights)
         others = worker["others" if same else "mean of others"]
         _extra_parameters(model, optimizer).load_state_dict(others)
-        held = model_state.of_optimizer(own := worker["optimizer"])
-        if model_state.omitted(held):
-            own = model_state.into_optimizer(own, _filled(held, state / _OPTIMIZER))
-        optimizer.load_state_dict(own)
+        optimizer.load_state_dict(shared.whole_optimizer(worker["optimizer"], state))
     return worker["extra"]
 
 
@@ -218,7 +197,7 @@ def members(folder: str | Path, step: int | None = None) -> list[dict[str, Any]]
     models = []
     marks = set()
     for number in range(workers):
-        worker = _read_worker(state / worker_name(number, workers))
+        worker = shared.read_worker(state / worker_name(number, workers))
         models.append(worker["model"])
         marks.add(mark_of(worker))
     _check_one_save(state, marks)
@@ -253,63 +232,12 @@ def _handshake(optimizer: ConsensusOptimizer, call: Call) -> Transport:
     return optimizer.transport
 
 
-def _write_shared(
-    saving: folders.Save, mean: dict[str, Any], optimizer: ConsensusOptimizer
-) -> dict[str, int]:
-    """Write the mean model; return the fingerprints of the tensors that workers may omit."""
-    transport = optimizer.transport
-    trained = (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad)
-    may_differ = () if optimizer.method.keeps_workers_identical else trained
-    frozen = model_state.common(mean, transport, may_differ)
-    state = saving.target
-    with raise_on_all_ranks(transport, f"write {state}"):
-        if transport.rank == 0:
-            write(state / _MEAN, mean)
-    with raise_on_all_ranks(transport, f"write {state}"):
-        # NFS would answer exists() from its cache.
-        lacks_mean = saving.leads_disk and _MEAN not in os.listdir(state)
-        if lacks_mean and optimizer.workers.context.is_elastic:  # any node may start the next job
-            write(state / _MEAN, mean)
-        elif lacks_mean and frozen:
-            write(state / _FROZEN, {name: mean[name] for name in frozen})
-    return frozen
-
-
-def _write_optimizer(saving: folders.Save, optimizer: ConsensusOptimizer) -> dict[str, int]:
-    """Write the optimizer's tensors that match on all ranks, and return their fingerprints."""
-    held = model_state.of_optimizer(optimizer.state_dict())
-    identical = model_state.common(held, optimizer.transport)
-    with raise_on_all_ranks(optimizer.transport, f"write {saving.target}"):
-        if identical and saving.leads_disk:
-            write(saving.target / _OPTIMIZER, {name: held[name] for name in identical})
-    return identical
-
-
-def _read_worker(path: Path) -> Any:
-    """Read a worker's file, with the frozen tensors back in its model."""
-    saved = read(path)
-    state = path.parent
-    if model_state.omitted(saved["model"]):
-        _filled(saved["model"], state / (_FROZEN if (state / _FROZEN).exists() else _MEAN))
-    return saved
-
-
 def _check_one_save(state: Path, marks: set[int]) -> None:
     if len(marks) > 1:
         raise RuntimeError(
             f"the files in {state} are of {len(marks)} different saves, and a checkpoint loads "
             "only as a whole; copy its folder with all files to each disk, or pass an earlier step="
         )
-
-
-def _filled(tensors: dict[str, Any], path: Path) -> dict[str, Any]:
-    """Put the omitted tensors back from a file that all workers share."""
-    if wrong := model_state.fill(tensors, read(path) if path.exists() else {}):
-        raise RuntimeError(
-            f"{path} is missing or was replaced, and held tensors of all workers, such as "
-            f"{wrong[0]!r}; copy or move the folder of a state with all its files"
-        )
-    return tensors
 
 
 def _extra_parameters(model: nn.Module, optimizer: ConsensusOptimizer) -> nn.ParameterList:
@@ -325,7 +253,7 @@ def _file_index(model: nn.Module, optimizer: ConsensusOptimizer) -> tuple[int, i
     The ranks of a worker share one, unless they have tensors or residuals of their own.
     """
     transport = optimizer.transport
-    has_own = _has_private(model, optimizer) or optimizer.method.keeps_workers_identical
+    has_own = _has_private(model, optimizer) or shared.files_of(optimizer).has_residuals
     number, files = transport.rank, 1 if transport.batch else transport.size
     for inside in transport.levels()[:-1]:
         in_worker = bool(gather_numbers(inside, [has_own]).any())

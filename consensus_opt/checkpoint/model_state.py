@@ -46,15 +46,16 @@ def common(state: State, transport: Transport, keep: Iterable[Tensor] = ()) -> d
 def omit(state: State, fingerprints: Mapping[str, int]) -> State:
     """Return a copy of a state dict with placeholders for the tensors of these fingerprints."""
     state = copy.copy(state)  # with the versions of the modules, which are an attribute
-    for name, placeholder in placeholders(fingerprints).items():
-        if fingerprint(name, state.get(name)) == fingerprints[name]:
-            state[name] = placeholder
+    for name, number in fingerprints.items():
+        if fingerprint(name, state.get(name)) == number:
+            state[name] = f"{_OMITTED}{number}"
     return state
 
 
-def placeholders(fingerprints: Mapping[str, int]) -> State:
-    """Return the texts that stand for these tensors in a worker's file."""
-    return {name: f"{_OMITTED}{number}" for name, number in fingerprints.items()}
+def omit_from_optimizer(saved: State, fingerprints: Mapping[str, int]) -> State:
+    """Do the same for tensors that have just been hashed, which takes as long as writing them."""
+    placeholders = {name: f"{_OMITTED}{number}" for name, number in fingerprints.items()}
+    return into_optimizer(saved, of_optimizer(saved) | placeholders) if placeholders else saved
 
 
 def omitted(state: State) -> list[str]:
