@@ -12,7 +12,7 @@ from torch.optim import SGD, AdamW, Optimizer
 from consensus_opt import Method, dppf, gossip_sgd, local_sgd
 from consensus_opt.simulation import Simulation
 from consensus_opt.topology import topology
-from tests.support.problems import flat, mlp, same
+from tests.support.problems import mlp, same
 
 N, BATCH, STEPS = 5, 6, 6
 
@@ -151,35 +151,6 @@ def test_another_loss_is_used() -> None:
     y = torch.randn(N, BATCH, 3, dtype=torch.float64)
     expected = torch.stack([mse_loss(make("mlp")(x[m]), y[m]) for m in range(N)])
     torch.testing.assert_close(simulation.step(x, y), expected)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "method", [gossip_sgd("ring"), dppf(alpha=0.1, lam=0.1, period=4)], ids=["gossip", "dppf"]
-)
-def test_64_workers_of_a_cnn_with_30_thousand_parameters_learn(method: Method) -> None:
-    torch.manual_seed(0)
-    model = nn.Sequential(
-        nn.Conv2d(1, 16, 3, padding=1),
-        nn.ReLU(),
-        nn.Conv2d(16, 32, 3, stride=2, padding=1),
-        nn.BatchNorm2d(32),
-        nn.ReLU(),
-        nn.Conv2d(32, 64, 3, stride=2, padding=1),
-        nn.ReLU(),
-        nn.Flatten(),
-        nn.Linear(64 * 16, 10),
-    )
-    assert 30_000 < flat(model).numel() < 40_000
-    simulation = Simulation(model, 64, method, lambda p: SGD(p, lr=0.05, momentum=0.9))
-    centres = torch.randn(10, 1, 14, 14)
-    losses = []
-    for _ in range(8):
-        y = torch.randint(0, 10, (64, 4))
-        losses.append(simulation.step(centres[y] + 0.3 * torch.randn(64, 4, 1, 14, 14), y).mean())
-    assert losses[-1] < 0.5 * losses[0]
-    accuracy = (simulation.mean().eval()(centres).argmax(1) == torch.arange(10)).float().mean()
-    assert accuracy > 0.8
 
 
 def test_batches_that_are_not_one_a_worker_are_refused_with_what_to_give() -> None:

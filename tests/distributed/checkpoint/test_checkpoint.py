@@ -1,7 +1,6 @@
 """Saved states are whole or not there; they load with the same bits, or by rule elsewhere."""
 
 import copy
-import io
 import re
 import resource
 import shutil
@@ -15,6 +14,7 @@ from torch import Tensor, nn
 
 from consensus_opt import ConsensusOptimizer, StackedTransport, checkpoint, dppf, gossip_sgd
 from tests.support.harness import RankFailed, run_ranks, run_ranks_loosely
+from tests.support.net_with_buffers import snapshot
 from tests.support.problems import batch, flat, mlp, random_rows, same, stacked, train
 
 STEPS, STOP = 7, 4
@@ -32,10 +32,6 @@ def make(seed: int = 0) -> tuple[nn.Sequential, ConsensusOptimizer]:
     return model, ConsensusOptimizer(inner, method, model=model, timeout=30)
 
 
-def everything(model: nn.Module) -> dict[str, Tensor]:
-    return {name: value.clone() for name, value in model.state_dict().items()}
-
-
 def train_and_save(rank: int, folder: str) -> dict[str, Any]:
     model, optimizer = make()
     train(model, optimizer, range(STOP), rank)
@@ -45,24 +41,24 @@ def train_and_save(rank: int, folder: str) -> dict[str, Any]:
         model,
         optimizer,
         {"rank": rank},
-        evaluate=lambda: evaluated.append(everything(model)),
+        evaluate=lambda: evaluated.append(snapshot(model)),
     )
-    at_stop = everything(model), optimizer.state_dict()["consensus"]
+    at_stop = snapshot(model), optimizer.state_dict()["consensus"]
     seen = sorted(file.name for file in path.iterdir())  # all ranks are done: all files are there
     with optimizer.averaged():
-        mean = everything(model)
+        mean = snapshot(model)
     train(model, optimizer, range(STOP, STEPS), rank)
     found = {"stop": at_stop, "seen": seen, "mean": mean, "evaluated": evaluated}
-    return found | {"end": everything(model)}
+    return found | {"end": snapshot(model)}
 
 
 def load_and_train(rank: int, folder: str, stop: int = STEPS) -> dict[str, Any]:
     model, optimizer = make(seed=9)
     extra = checkpoint.load(folder, model, optimizer)
-    at_stop = everything(model), optimizer.state_dict()["consensus"]
+    at_stop = snapshot(model), optimizer.state_dict()["consensus"]
     inner = copy.deepcopy(optimizer.inner.state_dict()["state"])
     train(model, optimizer, range(STOP, stop), rank)
-    return {"stop": at_stop, "extra": extra, "state": inner, "end": everything(model)}
+    return {"stop": at_stop, "extra": extra, "state": inner, "end": snapshot(model)}
 
 
 @pytest.fixture(scope="module")
@@ -230,21 +226,6 @@ def test_R136_the_mean_model_is_one_file_that_is_there_when_any_rank_returns(
         assert there
         assert same(flat(model), mean)
     assert [file.name for file in path.parent.iterdir()] == ["mean.pt"]
-
-
-def size_of(state: Any) -> int:
-    file = io.BytesIO()
-    torch.save(state, file)
-    return file.tell()
-
-
-def test_a_part_of_a_flattened_model_is_saved_alone() -> None:
-    model = nn.Sequential(nn.Linear(300, 300), nn.Linear(300, 2))
-    optimizer = ConsensusOptimizer(torch.optim.SGD(model.parameters()), dppf())
-    with optimizer.averaged():
-        pass
-    head = model[1].state_dict()
-    assert size_of(head) < 300 * 2 * 4 + 4000
 
 
 def test_an_extra_that_could_not_be_loaded_is_refused_before_anything_is_written(

@@ -7,7 +7,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from torch import Tensor, nn
+from torch import Tensor
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict, set_state_dict
 
@@ -38,7 +38,10 @@ class Case(NamedTuple):
     inner: Any = torch.optim.AdamW
 
 
+GOSSIP = gossip_sgd("one_peer_exponential", period=3)
 OWN_KEYS = {
+    "gossip": Case(GOSSIP, "with entry"),
+    "through the inner optimizer": Case(GOSSIP, "inner, with entry"),
     "three rounds in flight": Case(controlled_streaming(delay=3, share=0.25), "raw", warm=1),
     "after a waited round": Case(controlled_streaming(), "raw", inner=torch.optim.SGD),
     "at step 0": Case(controlled_streaming(), "with entry", stop=0, warm=3),
@@ -67,7 +70,8 @@ class App:
         self.model = mlp(seed)
         inner = case.inner(self.model.parameters(), lr=0.01)
         self.optimizer = ConsensusOptimizer(inner, case.method, model=self.model, timeout=60)
-        self.is_raw = self.how not in ("with entry", "flattened", "full")
+        self.given = inner if "inner" in self.how else self.optimizer
+        self.is_raw = self.how not in ("with entry", "inner, with entry", "flattened", "full")
         self.options = StateDictOptions(
             flatten_optimizer_state_dict=self.how == "flattened", full_state_dict=self.how == "full"
         )
@@ -75,9 +79,9 @@ class App:
     def state_dict(self) -> dict[str, Any]:
         if self.is_raw:
             return {"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict()}
-        weights, state = get_state_dict(self.model, self.optimizer, options=self.options)
+        weights, state = get_state_dict(self.model, self.given, options=self.options)
         entry = {"consensus": self.optimizer.state_dict()["consensus"]}
-        return {"model": weights, "optimizer": state} | (entry if self.how == "with entry" else {})
+        return {"model": weights, "optimizer": state} | (entry if "with entry" in self.how else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if self.is_raw:
@@ -85,7 +89,7 @@ class App:
             self.optimizer.load_state_dict(state["optimizer"])
             return
         saved = {"model_state_dict": state["model"], "optim_state_dict": state["optimizer"]}
-        set_state_dict(self.model, self.optimizer, **saved, options=self.options)
+        set_state_dict(self.model, self.given, **saved, options=self.options)
         if "consensus" in state:
             self.optimizer.load_state_dict({"consensus": state["consensus"]})
 
@@ -181,78 +185,6 @@ def load_into_shards(rank: int, folder: str) -> tuple[Tensor, Tensor]:
 def test_a_shard_takes_no_tensors_that_another_one_has_saved(tmp_path: Any) -> None:
     for saved, end in run_ranks(4, load_into_shards, str(tmp_path)):
         assert (end - saved).abs().max() < 0.05
-
-
-def make(seed: int = 0) -> tuple[nn.Module, ConsensusOptimizer]:
-    model = mlp(seed)
-    inner = torch.optim.AdamW(model.parameters(), lr=0.01)
-    method = gossip_sgd("one_peer_exponential", period=3)
-    return model, ConsensusOptimizer(inner, method, timeout=30)
-
-
-def parts(model: nn.Module, optimizer: ConsensusOptimizer, how: str) -> dict[str, Any]:
-    """What is saved, and loaded in place."""
-    which = optimizer.inner if how == "inner" else optimizer
-    weights, state = get_state_dict(model, which)
-    return {
-        "model": weights,
-        "optimizer": state,
-        "consensus": optimizer.state_dict()["consensus"],
-    }
-
-
-def put(model: nn.Module, optimizer: ConsensusOptimizer, how: str, saved: dict[str, Any]) -> None:
-    set_state_dict(
-        model,
-        optimizer.inner if how == "inner" else optimizer,
-        model_state_dict=saved["model"],
-        optim_state_dict=saved["optimizer"],
-    )
-    optimizer.load_state_dict({"consensus": saved["consensus"]})
-
-
-def save_and_resume(rank: int, folder: str, how: str) -> tuple[Tensor, Tensor, int]:
-    model, optimizer = make()
-    train(model, optimizer, range(STOP), rank)
-    dcp.save({f"worker {rank}": parts(model, optimizer, how)}, checkpoint_id=folder)
-    train(model, optimizer, range(STOP, STEPS), rank)
-
-    other, resumed = make(seed=9)
-    saved = {f"worker {rank}": parts(other, resumed, how)}
-    assert (resumed.clock, resumed.rounds) == (0, 0)
-    dcp.load(saved, checkpoint_id=folder)
-    put(other, resumed, how, saved[f"worker {rank}"])
-    assert resumed.clock == STOP
-    train(other, resumed, range(STOP, STEPS), rank)
-    return flat(model), flat(other), resumed.rounds
-
-
-@pytest.mark.filterwarnings("ignore:the checkpoint has no")
-@pytest.mark.parametrize("how", ["inner", "wrapper"])
-def test_workers_that_differ_resume_with_the_same_bits(how: str, tmp_path: Any) -> None:
-    outcomes = run_ranks(2, save_and_resume, str(tmp_path), how)
-    for end, resumed, rounds in outcomes:
-        assert same(end, resumed)
-        assert rounds == 2
-    assert not same(outcomes[0][0], outcomes[1][0])
-
-
-def save_the_mean(rank: int, folder: str) -> tuple[Tensor, Tensor]:
-    model, optimizer = make()
-    train(model, optimizer, range(STOP), rank)
-    with optimizer.averaged():
-        mean = flat(model)
-        dcp.save({"model": model.state_dict()}, checkpoint_id=folder)
-    loaded = mlp(seed=5)
-    saved = {"model": loaded.state_dict()}
-    dcp.load(saved, checkpoint_id=folder)
-    loaded.load_state_dict(saved["model"])
-    return mean, flat(loaded)
-
-
-def test_the_mean_model_is_saved_once_for_all(tmp_path: Any) -> None:
-    for mean, loaded in run_ranks(2, save_the_mean, str(tmp_path)):
-        assert same(mean, loaded)
 
 
 def ask_for_state(rank: int, name: str) -> list[tuple[int, int]]:

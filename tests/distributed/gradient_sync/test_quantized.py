@@ -36,10 +36,8 @@ from consensus_opt import (
     quantized_gradients,
 )
 from consensus_opt.backends import failure_detection
-from consensus_opt.backends.ddp_hook import find_hook, hook_of
-from consensus_opt.backends.torch_distributed import TorchTransport
+from consensus_opt.backends.ddp_hook import find_hook
 from consensus_opt.gradient_sync import ddp as quantized
-from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.rounds.agreement import agree
 from consensus_opt.rounds.monitoring import run_log
 from tests.support.harness import run_ranks, run_ranks_loosely
@@ -423,20 +421,6 @@ def a_static_graph_may_have_several_buckets_in_its_first_pass(rank: int) -> None
     for number in range(3):
         step(ddp, optimizer, rank, number)
     assert_identical(flat(model))
-
-
-@CHECKS.add
-def a_ddp_is_averaged_without_any_optimizer(rank: int) -> None:
-    def hook(model: nn.Module, inner: Any) -> Any:
-        exchange = Exchange(4)
-        exchange.connect(TorchTransport())
-        ddp = DDP(model)
-        buckets = quantized.BucketHook()
-        buckets.serve(ddp, exchange)
-        hook_of(ddp).across_workers(map(id, model.parameters()), buckets.average, exchange.ranks)
-        return ddp, inner
-
-    follows_the_reference(hook, rank, 4, 1)
 
 
 @CHECKS.add

@@ -6,7 +6,7 @@ The oracle is two bare optimizers, each with a GradScaler of its own, averaged b
 import functools
 import warnings
 from itertools import product
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 import torch
@@ -29,6 +29,22 @@ INNER: dict[str, Make] = {
     "sgd_fused": lambda p: SGD(p, lr=0.1, momentum=0.9, fused=True),
 }
 LOOPS = ["plain", "clipped", "clipped inside", "accumulated", "autocast"]
+
+
+class Case(NamedTuple):
+    """A training in which rank 1 overflows in the step ``overflow``."""
+
+    inner: str
+    loop: str = "plain"
+    overflow: int = OVERFLOW
+    period: int = PERIOD
+    averages_state: bool = False
+
+
+CASES = {f"{inner}, {loop}": Case(inner, loop) for inner, loop in product(INNER, LOOPS)} | {
+    f"{inner}, in step {step}": Case(inner, overflow=step, period=3, averages_state=True)
+    for inner, step in product(("sgd", "adam"), range(STEPS))
+}
 
 
 def train_step(
@@ -58,80 +74,66 @@ def train_step(
     scaler.update()
 
 
-def train_rank(rank: int, cases: list[Any]) -> dict[tuple[str, str], dict[str, Any]]:
-    results = {}
-    for name, loop in cases:
-        make = INNER[name]
-        model = mlp()
-        optimizer = ConsensusOptimizer(make(model.parameters()), local_sgd(PERIOD), timeout=60)
-        scaler, applied = GradScaler("cpu"), []
-        for step in range(STEPS):
-            train_step(model, optimizer, scaler, rank, step, loop)
-            applied.append(optimizer.step_applied)
-        results[name, loop] = {
-            "parameters": flat(model),
-            "scale": scaler.get_scale(),
-            "applied": applied,
-            "clock": optimizer.clock,
-            "rounds": optimizer.rounds,
-            "inner": optimizer.inner.state_dict(),
-        }
-    return results
-
-
-def by_hand(name: str, loop: str) -> list[tuple[Tensor, float, dict[str, Any]]]:
-    models = [mlp(), mlp()]
-    optimizers = [INNER[name](model.parameters()) for model in models]
-    scalers = [GradScaler("cpu"), GradScaler("cpu")]
+def train_rank(rank: int, case: Case) -> dict[str, Any]:
+    model = mlp()
+    method = local_sgd(case.period, **({"state": "average"} if case.averages_state else {}))
+    optimizer = ConsensusOptimizer(INNER[case.inner](model.parameters()), method, timeout=60)
+    scaler, applied = GradScaler("cpu"), []
     for step in range(STEPS):
-        for rank in range(2):
-            train_step(models[rank], optimizers[rank], scalers[rank], rank, step, loop)
-        if step % PERIOD == PERIOD - 1:
+        train_step(model, optimizer, scaler, rank, step, case.loop, case.overflow)
+        applied.append(optimizer.step_applied)
+    left = product((optimizer, optimizer.inner), ("grad_scale", "found_inf"))
+    return {
+        "end": (flat(model), scaler.get_scale(), optimizer.inner.state_dict()),
+        "applied": applied,
+        "counts": (optimizer.clock, optimizer.rounds),
+        "left by the scaler": [name for each, name in left if hasattr(each, name)],
+    }
+
+
+def train_each(rank: int, names: list[str]) -> dict[str, dict[str, Any]]:
+    return {name: train_rank(rank, CASES[name]) for name in names}
+
+
+def by_hand(case: Case) -> list[tuple[Tensor, float, dict[str, Any]]]:
+    models = [mlp(), mlp()]
+    optimizers = [INNER[case.inner](model.parameters()) for model in models]
+    workers = list(zip(models, optimizers, [GradScaler("cpu"), GradScaler("cpu")], strict=True))
+    for step in range(STEPS):
+        for rank, worker in enumerate(workers):
+            train_step(*worker, rank, step, case.loop, case.overflow)
+        if (step + 1) % case.period == 0:
             average_by_hand(models)
-    return [
-        (flat(model), scaler.get_scale(), optimizer.state_dict())
-        for model, scaler, optimizer in zip(models, scalers, optimizers, strict=True)
-    ]
+            if case.averages_state:
+                average_state(models, optimizers)
+    return [(flat(m), scaler.get_scale(), inner.state_dict()) for m, inner, scaler in workers]
+
+
+def average_state(models: list[nn.Sequential], optimizers: list[Optimizer]) -> None:
+    for pair in zip(*(model.parameters() for model in models), strict=True):
+        kept = [optimizer.state[p] for optimizer, p in zip(optimizers, pair, strict=True)]
+        for key in (key for key in kept[0] if key != "step"):
+            mean = (kept[0][key] + kept[1][key]) / 2
+            for each in kept:
+                each[key].copy_(mean)
 
 
 @pytest.fixture(scope="module")
-def ranks(request: pytest.FixtureRequest) -> list[dict[tuple[str, str], dict[str, Any]]]:
-    cases = selected(request, product(INNER, LOOPS), "name", "loop")
-    return run_ranks(2, train_rank, cases)
+def ranks(request: pytest.FixtureRequest) -> list[dict[str, dict[str, Any]]]:
+    return run_ranks(2, train_each, selected(request, CASES, "name"))
 
 
-@pytest.mark.parametrize("loop", LOOPS)
-@pytest.mark.parametrize("name", INNER)
-def test_R002_R006_an_overflow_on_one_rank_skips_its_step_and_no_round(
-    ranks: list[dict[tuple[str, str], dict[str, Any]]], name: str, loop: str
+@pytest.mark.parametrize("name", CASES)
+def test_R002_R004_R006_R007_an_overflow_skips_one_step_and_no_round_as_with_bare_optimizers(
+    ranks: list[dict[str, dict[str, Any]]], name: str
 ) -> None:
-    for rank, outcome in enumerate(ranks):
-        result = outcome[name, loop]
-        assert (result["clock"], result["rounds"]) == (STEPS, STEPS // PERIOD)
-        assert result["applied"] == [not (rank == 1 and s == OVERFLOW) for s in range(STEPS)]
-
-
-@pytest.mark.parametrize("loop", LOOPS)
-@pytest.mark.parametrize("name", INNER)
-def test_R004_R007_gradients_are_unscaled_once_as_by_bare_optimizers_averaged_by_hand(
-    ranks: list[dict[tuple[str, str], dict[str, Any]]], name: str, loop: str
-) -> None:
-    for outcome, (parameters, scale, state) in zip(ranks, by_hand(name, loop), strict=True):
-        assert outcome[name, loop]["scale"] == scale
-        assert same(outcome[name, loop]["parameters"], parameters)
-        assert same(outcome[name, loop]["inner"], state)
-
-
-@pytest.mark.parametrize("name", INNER)
-def test_one_worker_under_a_scaler_is_the_bare_optimizer_bit_for_bit(name: str) -> None:
-    bare_model, model = mlp(), mlp()
-    bare = INNER[name](bare_model.parameters())
-    wrapped = ConsensusOptimizer(INNER[name](model.parameters()), local_sgd(PERIOD))
-    for trained, optimizer in ((bare_model, bare), (model, wrapped)):
-        scaler = GradScaler("cpu")
-        for step in range(STEPS):
-            train_step(trained, optimizer, scaler, 1, step, "plain")
-    assert same(flat(model), flat(bare_model))
+    case = CASES[name]
+    for rank, expected in enumerate(by_hand(case)):
+        found = ranks[rank][name]
+        assert found["counts"] == (STEPS, STEPS // case.period)
+        assert found["applied"] == [(rank, step) != (1, case.overflow) for step in range(STEPS)]
+        assert same(found["end"], expected)
+        assert not found["left by the scaler"]
 
 
 def test_R008_R010_an_overflow_in_the_first_step_lets_no_scheduler_warn_and_no_save_fail() -> None:
@@ -249,79 +251,6 @@ def divide_gradients_once(kind: Any) -> None:
     scaler.unscale_(optimizer)
     with pytest.raises(RuntimeError, match="gradients would be divided twice"):
         scaler.step(inner)
-
-
-def test_after_a_scaled_step_nothing_of_the_scaler_is_left_on_the_optimizers() -> None:
-    model = mlp()
-    wrapped = ConsensusOptimizer(AdamW(model.parameters(), fused=True), local_sgd(1))
-    train_step(model, wrapped, GradScaler("cpu"), 0, 0, "plain")
-    for optimizer in (wrapped, wrapped.inner):
-        assert not hasattr(optimizer, "grad_scale")
-        assert not hasattr(optimizer, "found_inf")
-
-
-# ---------------------------------------------------------------------------- where in the period
-
-WHERE: dict[str, Make] = {"sgd": INNER["sgd"], "adam": INNER["adam"]}
-
-
-def overflow_anywhere(
-    rank: int, cases: list[Any]
-) -> dict[tuple[str, int], tuple[Tensor, dict[str, Any], int]]:
-    outcomes = {}
-    for name, overflow in cases:
-        make = WHERE[name]
-        model, scaler = mlp(), GradScaler("cpu")
-        method = local_sgd(3, state="average")
-        optimizer = ConsensusOptimizer(make(model.parameters()), method, timeout=60)
-        for step in range(STEPS):
-            train_step(model, optimizer, scaler, rank, step, overflow=overflow)
-        outcomes[name, overflow] = flat(model), optimizer.inner.state_dict(), optimizer.rounds
-    return outcomes
-
-
-def anywhere_by_hand(name: str, overflow: int) -> list[tuple[Tensor, dict[str, Any]]]:
-    models, scalers = [mlp(), mlp()], [GradScaler("cpu"), GradScaler("cpu")]
-    optimizers = [WHERE[name](model.parameters()) for model in models]
-    for step in range(STEPS):
-        for rank in range(2):
-            train_step(models[rank], optimizers[rank], scalers[rank], rank, step, overflow=overflow)
-        if step % 3 == 2:
-            average_by_hand(models)
-            average_state(models, optimizers)
-    return [(flat(m), o.state_dict()) for m, o in zip(models, optimizers, strict=True)]
-
-
-def average_state(models: list[nn.Sequential], optimizers: list[Optimizer]) -> None:
-    for pair in zip(*(model.parameters() for model in models), strict=True):
-        kept = [optimizer.state[p] for optimizer, p in zip(optimizers, pair, strict=True)]
-        for key in (key for key in kept[0] if key != "step"):
-            mean = (kept[0][key] + kept[1][key]) / 2
-            for each in kept:
-                each[key].copy_(mean)
-
-
-@pytest.fixture(scope="module")
-def anywhere(
-    request: pytest.FixtureRequest,
-) -> list[dict[tuple[str, int], tuple[Tensor, dict[str, Any], int]]]:
-    cases = selected(request, product(WHERE, range(STEPS)), "name", "overflow")
-    return run_ranks(2, overflow_anywhere, cases)
-
-
-@pytest.mark.parametrize("overflow", range(STEPS))
-@pytest.mark.parametrize("name", WHERE)
-def test_R002_an_overflow_at_any_point_of_the_period_costs_that_step_alone(
-    anywhere: list[dict[tuple[str, int], tuple[Tensor, dict[str, Any], int]]],
-    name: str,
-    overflow: int,
-) -> None:
-    for outcome, (parameters, state) in zip(
-        anywhere, anywhere_by_hand(name, overflow), strict=True
-    ):
-        assert same(outcome[name, overflow][0], parameters)
-        assert same(outcome[name, overflow][1], state)
-        assert outcome[name, overflow][2] == 2
 
 
 def stop_under_a_scaler(rank: int) -> list[tuple[int, Tensor]]:

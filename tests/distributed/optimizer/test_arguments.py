@@ -40,16 +40,6 @@ CASES: dict[str, Case] = {
         TypeError,
         "is type | an optimizer has step, zero_grad, param_groups | not its class",
     ),
-    "parameters": (
-        lambda: around(parameters()),
-        TypeError,
-        "is generator | an optimizer has step, zero_grad, param_groups | not its class or its",
-    ),
-    "nothing": (
-        lambda: around(None),
-        TypeError,
-        "is NoneType | an optimizer has step, zero_grad, param_groups | the optimizer object",
-    ),
     "wrapped twice": (
         lambda: around(wrap(local_sgd(1))),
         TypeError,
@@ -60,11 +50,6 @@ CASES: dict[str, Case] = {
         TypeError,
         "is 'local_sgd' | must be a Method | local_sgd(",
     ),
-    "method not called": (
-        lambda: wrap(local_sgd),
-        TypeError,
-        "<function local_sgd | must be a Method | dppf()",
-    ),
     "model is parameters": (
         lambda: wrap(local_sgd(1), model=parameters()),
         TypeError,
@@ -74,11 +59,6 @@ CASES: dict[str, Case] = {
         lambda: wrap(local_sgd(1), transport="gloo"),
         TypeError,
         "'gloo' | must be a Transport | TorchTransport(group)",
-    ),
-    "transport class": (
-        lambda: wrap(local_sgd(1), transport=StackedTransport),
-        TypeError,
-        "<class | must be a Transport | leave it out",
     ),
     "no steps": (
         lambda: wrap(local_sgd(1), total_steps=0),

@@ -56,11 +56,12 @@ def frozen_at_times(rank: int, when: str, stop: int) -> tuple[Tensor, float]:
     return flat(model), optimizer.consensus_distance()
 
 
-@pytest.mark.parametrize("stop", [STEPS, 3], ids=["whole", "resumed"])
+def whole_and_resumed(rank: int, when: str) -> list[tuple[Tensor, float]]:
+    return [frozen_at_times(rank, when, stop) for stop in (STEPS, 3)]
+
+
 @pytest.mark.parametrize("when", WHENS)
-def test_a_layer_that_trained_since_the_last_round_is_averaged_frozen_or_not(
-    when: str, stop: int
-) -> None:
+def test_a_layer_that_trained_since_the_last_round_is_averaged_frozen_or_not(when: str) -> None:
     models = [mlp(), mlp()]
     optimizers = [SGD(model.parameters(), lr=0.1) for model in models]
     for step in range(STEPS):
@@ -68,11 +69,10 @@ def test_a_layer_that_trained_since_the_last_round_is_averaged_frozen_or_not(
             train_step(model, optimizer, when, step, m)
         if step % PERIOD == 1:
             average_by_hand(models)
-    for model, (found, distance) in zip(
-        models, run_ranks(2, frozen_at_times, when, stop), strict=True
-    ):
-        torch.testing.assert_close(found, flat(model))
-        assert distance == 0.0
+    for model, runs in zip(models, run_ranks(2, whole_and_resumed, when), strict=True):
+        for found, distance in runs:
+            torch.testing.assert_close(found, flat(model))
+            assert distance == 0.0
 
 
 def differences_of_gossip(rank: int) -> tuple[Tensor, Tensor, dict[str, float], Tensor]:

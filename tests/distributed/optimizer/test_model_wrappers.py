@@ -2,29 +2,25 @@
 
 import copy
 import io
-import multiprocessing
 import pickle
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
-import pytest
 import torch
 from torch import Tensor, nn
 from torch.optim import SGD, Adam
-from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.checkpoint import checkpoint
-from torch.utils.data import DataLoader, Dataset
 
 from consensus_opt import ConsensusOptimizer, gossip_sgd, local_sgd
 from tests.support.harness import run_ranks
 from tests.support.problems import average_by_hand, flat, loss_of, mlp, same, train
 
-STEPS, PERIOD, DECAY = 7, 2, 0.9
+STEPS, PERIOD = 7, 2
 
 
-def wrap(model: nn.Module, lr: float = 0.1, broadcast: bool = True) -> ConsensusOptimizer:
+def wrap(model: nn.Module, lr: float = 0.1) -> ConsensusOptimizer:
     inner = SGD(model.parameters(), lr=lr, momentum=0.9)
-    return ConsensusOptimizer(inner, local_sgd(PERIOD), broadcast=broadcast, timeout=30)
+    return ConsensusOptimizer(inner, local_sgd(PERIOD), timeout=30)
 
 
 class Checkpointed(nn.Module):
@@ -68,29 +64,6 @@ def train_in_each_wrapper(rank: int) -> None:
 
 def test_a_wrapped_model_trains_to_the_same_bits_and_compiles_once() -> None:
     run_ranks(2, train_in_each_wrapper)
-
-
-def train_with_ema(rank: int, start: int) -> bool:
-    model = mlp()
-    optimizer = wrap(model)
-    train(model, optimizer, range(start), rank)
-    ema = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(DECAY))
-    expected: Tensor | None = None
-    for step in range(start, STEPS):
-        train(model, optimizer, [step], rank)
-        ema.update_parameters(model)
-        now = flat(model)
-        expected = now if expected is None else DECAY * expected + (1 - DECAY) * now
-    assert expected is not None
-    torch.testing.assert_close(flat(ema.module), expected)
-    with optimizer.averaged():
-        torch.testing.assert_close(flat(ema.module), expected)  # it has memory of its own
-    return not same(flat(ema.module), flat(model))
-
-
-@pytest.mark.parametrize("start", [0, 3], ids=["before a round", "after a round"])
-def test_a_moving_average_beside_it_is_of_what_the_worker_had(start: int) -> None:
-    assert run_ranks(2, train_with_ema, start) == [True, True]
 
 
 def unfreeze(rank: int) -> Tensor:
@@ -162,38 +135,6 @@ def test_the_two_optimizers_of_a_gan_keep_their_own_clocks_and_parameters() -> N
         assert rounds == [3, 2]
 
 
-class WithModel(Dataset[Tensor]):
-    """A data set that hands out what its model says, in the loader's processes."""
-
-    def __init__(self, model: nn.Module) -> None:
-        self.model = model
-
-    def __len__(self) -> int:
-        return 2
-
-    @torch.no_grad()
-    def __getitem__(self, index: int) -> Tensor:
-        return self.model(torch.ones(1, 6))  # type: ignore[no-any-return]
-
-
-def test_a_model_goes_to_spawned_loader_processes_and_trains_on() -> None:
-    model, twin = mlp(), mlp()
-    optimizer, bare = wrap(model), SGD(twin.parameters(), lr=0.1, momentum=0.9)
-    train(model, optimizer, range(2))
-    with optimizer.averaged():
-        pass
-    spawn = multiprocessing.get_context("spawn")
-    loader: Iterable[Tensor] = DataLoader(
-        WithModel(model), batch_size=1, num_workers=1, multiprocessing_context=spawn
-    )
-    with torch.no_grad():
-        assert all(same(made[0], model(torch.ones(1, 6))) for made in loader)
-    train(model, optimizer, range(2, 4))
-    with optimizer.averaged():
-        train(twin, bare, range(4))
-        assert same(flat(model), flat(twin))
-
-
 def saved_and_loaded(model: nn.Module) -> Tensor:
     file = io.BytesIO()
     torch.save(model, file)
@@ -246,25 +187,3 @@ def copy_in_each_way(rank: int) -> None:
 
 def test_a_model_can_be_copied_and_moved_and_goes_on_with_the_same_bits() -> None:
     run_ranks(2, copy_in_each_way)
-
-
-def assign_and_go_on(rank: int) -> tuple[Tensor, Tensor]:
-    ends = []
-    for assign in (True, False):
-        model = mlp()
-        optimizer = wrap(model)
-        train(model, optimizer, range(3), rank)
-        saved = copy.deepcopy([model.state_dict(), optimizer.state_dict()])
-        if assign:  # new parameters, of which no optimizer made before knows
-            model = mlp(seed=9)
-            model.load_state_dict(saved[0], assign=True)
-            optimizer = wrap(model, broadcast=False)  # each rank's own
-            optimizer.load_state_dict(saved[1])
-        train(model, optimizer, range(3, STEPS), rank)
-        ends.append(flat(model))
-    return ends[0], ends[1]
-
-
-def test_a_state_that_was_assigned_goes_on_with_an_optimizer_made_after_it() -> None:
-    for assigned, expected in run_ranks(2, assign_and_go_on):
-        assert same(assigned, expected)

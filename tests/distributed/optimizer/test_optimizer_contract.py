@@ -180,6 +180,10 @@ class LossFirst(optim.SGD):
     def eval(self) -> None:
         self.mode = "eval"
 
+    def sync_lookahead(self) -> None:
+        """timm's training script calls this after each epoch, where it finds it."""
+        self.mode = "sync_lookahead"
+
     def first_step(self) -> None:
         raise AssertionError
 
@@ -201,7 +205,7 @@ def test_R106_arguments_are_handed_on_as_they_are_given() -> None:
 def test_settings_of_the_inner_optimizer_are_passed_on_and_its_methods_are_named() -> None:
     inner = LossFirst(mlp().parameters(), lr=0.1)
     wrapped: Any = wrap(inner)
-    for mode in ("eval", "train"):
+    for mode in ("eval", "train", "sync_lookahead"):
         getattr(wrapped, mode)()
         assert inner.mode == mode
     wrapped.rho *= 2

@@ -27,6 +27,7 @@ from consensus_opt import (
 )
 from consensus_opt.rounds.monitoring import data_skew
 from consensus_opt.topology import FromGraph
+from tests.support.four_workers import of_all
 from tests.support.launchers import Checks
 from tests.support.leftovers import assert_twenty_changes_leave_nothing
 from tests.support.problems import flat, loss_of, mlp, same
@@ -46,12 +47,6 @@ def train(model: nn.Module, optimizer: Any, steps: int) -> None:
         optimizer.zero_grad()
         loss_of(model, dist.get_rank(), optimizer.clock).backward()
         optimizer.step()
-
-
-def of_all(values: torch.Tensor) -> torch.Tensor:
-    rows = [torch.empty_like(values) for _ in range(dist.get_world_size())]
-    dist.all_gather(rows, values.contiguous())
-    return torch.stack(rows)
 
 
 def are_identical(model: nn.Module) -> bool:

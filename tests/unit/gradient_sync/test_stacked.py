@@ -106,31 +106,22 @@ def test_a_copy_goes_on_bitwise_identically() -> None:
     assert torch.equal(x, y)
 
 
-def test_a_state_of_other_workers_loads_without_a_warning() -> None:
+@pytest.mark.parametrize(("n", "bits"), [(2, 4), (3, 8)])
+def test_the_residuals_of_other_workers_or_bits_are_dropped_silently(n: int, bits: int) -> None:
+    """Those of other bits have the same shape, as those of another rank do."""
     x, optimizer = stacked(3)
     x.grad = gradients(3, 0)
     optimizer.step()
-    y, other = stacked(2)
+    y, other = stacked(n, bits)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         other.load_state_dict(optimizer.inner.state_dict())
         other.load_state_dict(optimizer.state_dict())
-    y.grad = gradients(2, 1)
+    y.grad = gradients(n, 1)
     other.step()
-    assert torch.equal(y.grad[0], Reference(SIZE, 2, 4, 0).mean(gradients(2, 1).unbind()))
+    reference = Reference.of(torch.empty(SIZE), n, bits)
+    assert torch.equal(y.grad[0], reference.mean(gradients(n, 1).unbind()))
     assert other.clock == 2
-
-
-def test_the_residuals_of_another_number_of_bits_are_dropped() -> None:
-    """They have the same shape, as those of another rank do."""
-    x, optimizer = stacked(3, bits=4)
-    x.grad = gradients(3, 0)
-    optimizer.step()
-    y, other = stacked(3, bits=8)
-    other.load_state_dict(optimizer.state_dict())
-    y.grad = gradients(3, 1)
-    other.step()
-    assert torch.equal(y.grad[0], Reference(SIZE, 3, 8).mean(gradients(3, 1).unbind()))
 
 
 def test_training_does_not_change_the_residuals_in_a_saved_or_loaded_state() -> None:

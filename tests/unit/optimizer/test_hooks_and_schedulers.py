@@ -128,31 +128,27 @@ def test_R100_step_hooks_of_wrapper_and_inner_fire_once_a_step_and_in_their_orde
     assert fired == once * 2
 
 
-def test_a_hook_on_all_optimizers_sees_the_inner_step_and_then_the_wrappers() -> None:
+@pytest.mark.parametrize("is_on_all_optimizers", [False, True])
+def test_R120_a_post_hook_of_the_wrapper_sees_mixed_parameters_and_one_of_the_inner_does_not(
+    is_on_all_optimizers: bool,
+) -> None:
     rows = random_rows(4, 5)
     parameter, wrapped = stacked(rows, local_sgd(1))
     seen: list[tuple[Optimizer, torch.Tensor]] = []
-    hook = register_optimizer_step_post_hook(
-        lambda optimizer, *_: seen.append((optimizer, parameter.detach().clone()))
-    )
-    wrapped.step()
-    hook.remove()
+
+    def note(optimizer: Optimizer, *_: Any) -> None:
+        seen.append((optimizer, parameter.detach().clone()))
+
+    if is_on_all_optimizers:
+        with register_optimizer_step_post_hook(note):
+            wrapped.step()
+    else:
+        wrapped.register_step_post_hook(note)
+        wrapped.inner.register_step_post_hook(note)
+        wrapped.step()
     assert [optimizer for optimizer, _ in seen] == [wrapped.inner, wrapped]
     assert same(seen[0][1], rows)
     torch.testing.assert_close(seen[1][1], rows.mean(0).expand(4, 5))
-
-
-def test_R120_a_post_hook_of_the_wrapper_sees_mixed_parameters_and_one_of_the_inner_does_not() -> (
-    None
-):
-    rows = random_rows(4, 5)
-    parameter, wrapped = stacked(rows, local_sgd(1))
-    seen = {}
-    wrapped.register_step_post_hook(lambda *_: seen.update(wrapper=parameter.detach().clone()))
-    wrapped.inner.register_step_post_hook(lambda *_: seen.update(inner=parameter.detach().clone()))
-    wrapped.step()
-    assert same(seen["inner"], rows)
-    torch.testing.assert_close(seen["wrapper"], rows.mean(0).expand(4, 5))
 
 
 def test_R100_state_dict_hooks_fire_once_and_may_replace_the_state() -> None:

@@ -53,8 +53,12 @@ def evaluate_mean(rank: int) -> dict[str, Any]:
     return seen
 
 
-def test_R067_R140_the_mean_model_is_put_in_place_and_every_bit_is_restored() -> None:
-    outcomes = run_ranks(4, evaluate_mean)
+@pytest.fixture(scope="module")
+def outcomes() -> list[dict[str, Any]]:
+    return run_ranks(4, evaluate_mean)
+
+
+def test_R067_R140_the_mean_model_is_put_in_place_and_every_bit_is_restored(outcomes: Any) -> None:
     names = [name for name, value in outcomes[0]["before"].items() if value.is_floating_point()]
     means = {n: torch.stack([o["before"][n] for o in outcomes]).mean(0) for n in names}
     for outcome in outcomes:
@@ -69,8 +73,7 @@ def test_R067_R140_the_mean_model_is_put_in_place_and_every_bit_is_restored() ->
         assert outcome["clock"] == 3
 
 
-def test_the_consensus_distance_is_exact_and_the_same_on_all_ranks() -> None:
-    outcomes = run_ranks(4, evaluate_mean)
+def test_the_consensus_distance_is_exact_and_the_same_on_all_ranks(outcomes: Any) -> None:
     trained = [n for n in outcomes[0]["before"] if n.endswith(("weight", "bias", "frozen"))]
     rows = torch.stack([torch.cat([o["before"][n].flatten() for n in trained]) for o in outcomes])
     expected = (rows - rows.mean(0)).double().square().sum(1).mean().sqrt()

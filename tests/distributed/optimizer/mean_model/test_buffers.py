@@ -21,6 +21,7 @@ from consensus_opt import (
     local_sgd,
 )
 from tests.support.harness import run_ranks, run_ranks_loosely
+from tests.support.net_with_buffers import snapshot
 from tests.support.problems import assert_says, batch, flat, mlp, same, train
 
 BATCHES = (3, 1, 0)
@@ -43,10 +44,6 @@ def trained(rank: int) -> tuple[nn.Sequential, ConsensusOptimizer]:
     return model, optimizer
 
 
-def everything(model: nn.Module) -> dict[str, Tensor]:
-    return {name: value.clone() for name, value in model.state_dict().items()}
-
-
 def loader(rank: int) -> list[tuple[Tensor, Tensor]]:
     return [batch(rank, 50 + step) for step in range(BATCHES[rank])]
 
@@ -54,16 +51,18 @@ def loader(rank: int) -> list[tuple[Tensor, Tensor]]:
 def see_each_policy(rank: int) -> dict[str, dict[str, Tensor]]:
     model, optimizer = trained(rank)
     model[2].eval()  # a mode of its own
-    seen = {"own": everything(model)}
+    seen = {"own": snapshot(model)}
     with optimizer.averaged():
-        seen["average"] = everything(model)
+        seen["average"] = snapshot(model)
     with optimizer.averaged(buffers="local"):
-        seen["local"] = everything(model)
+        seen["local"] = snapshot(model)
     with optimizer.averaged(buffers=Recompute(loader(rank))):
         assert [module.training for module in model] == [True, True, False, True]
         assert model[1].momentum == 0.1
-        seen["recompute"] = everything(model)
-    seen["after"] = everything(model)
+        seen["recompute"] = snapshot(model)
+    seen["after"] = snapshot(model)
+    optimizer.synchronize(buffers=Recompute(loader(rank), device="cpu"))
+    seen["synchronized"] = snapshot(model)
     return seen
 
 
@@ -94,6 +93,7 @@ def test_R142_statistics_are_recomputed_over_all_batches_of_all_ranks(
     model.load_state_dict(policies[0]["average"])
     update_bn([each for rank in range(3) for each in loader(rank)], model)
     for seen in policies:
+        assert same(seen["synchronized"], seen["recompute"])
         for name, value in seen["recompute"].items():
             if "running" in name:
                 torch.testing.assert_close(value, model.state_dict()[name])
@@ -141,18 +141,18 @@ def change_within(rank: int) -> dict[str, bool]:
         model[3].bias.data *= 1.0 + 2**-20  # lost in half precision
         model(batch(rank, 0)[0]).sum().backward()
         gradients = [p.grad.clone() for p in model[:2].parameters()]
-        own, identities = everything(model), [id(b) for b in model.buffers()]
+        own, identities = snapshot(model), [id(b) for b in model.buffers()]
         try:
             with optimizer.averaged():
                 change(model)
         except ZeroDivisionError:
             assert name == "exception"
-        restored = same(everything(model), own)
+        restored = same(snapshot(model), own)
         restored &= identities == [id(b) for b in model.buffers()]
         if name != "forward":
             restored &= same([p.grad for p in model[:2].parameters()], gradients)
         train(model, optimizer, range(4, 6), rank)
-        results[name] = restored and not same(everything(model), own)
+        results[name] = restored and not same(snapshot(model), own)
     return results
 
 
@@ -188,25 +188,10 @@ def test_equal_buffers_are_their_own_mean() -> None:
 def test_the_buffers_of_a_scripted_model_are_restored() -> None:
     model: Any = script(batch_norm_net())
     optimizer = ConsensusOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), dppf(), model=model)
-    before = everything(model)
+    before = snapshot(model)
     with pytest.warns(UserWarning, match="running_mean"), optimizer.averaged():
         model(torch.ones(4, 6))
-    assert same(everything(model), before)
-
-
-def synchronize_recomputed(rank: int) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-    model, optimizer = trained(rank)
-    before = everything(model)
-    with optimizer.averaged(buffers=Recompute(loader(rank), device="cpu")):
-        mean = everything(model)
-    optimizer.synchronize(buffers=Recompute(loader(rank), device="cpu"))
-    assert same(everything(model), mean)
-    return before, mean
-
-
-def test_synchronize_can_recompute_too_and_keeps_counters() -> None:
-    for before, mean in run_ranks(3, synchronize_recomputed):
-        assert same(before["1.num_batches_tracked"], mean["1.num_batches_tracked"])
+    assert same(snapshot(model), before)
 
 
 # ------------------------------------------------------------------ odd buffers
@@ -289,7 +274,7 @@ def recompute_beside_others(rank: int) -> tuple[Tensor, dict[str, Tensor]]:
         optimizer.step()
     own = model[1].average.clone()
     optimizer.synchronize(buffers=Recompute([x.double() for x, _ in loader(rank)]))
-    return own, everything(model)
+    return own, snapshot(model)
 
 
 def test_recomputing_moves_batch_norm_alone_and_leaves_all_workers_equal() -> None:
@@ -353,14 +338,14 @@ def broken(rank: int) -> Iterator[Tensor]:
 
 def fail_to_recompute(rank: int, empty: bool) -> str:
     model, optimizer = trained(rank)
-    own, text = everything(model), ""
+    own, text = snapshot(model), ""
     batches: Any = [] if empty else broken(rank)
     try:
         with optimizer.averaged(buffers=Recompute(batches)):
             raise AssertionError("entered")
     except (RuntimeError, ValueError) as error:
         text = str(error)
-    assert same(everything(model), own)
+    assert same(snapshot(model), own)
     assert model.training
     assert model[1].momentum == 0.1
     optimizer.step()
@@ -386,15 +371,6 @@ def differ_in_policy(rank: int) -> None:
 def test_ranks_that_differ_in_policy_are_told() -> None:
     for outcome in run_ranks_loosely(2, differ_in_policy):
         assert "'buffers: local' instead of 'buffers: average'" in str(outcome)
-
-
-def test_one_worker_recomputes_as_update_bn_does() -> None:
-    model = batch_norm_net()
-    optimizer = ConsensusOptimizer(torch.optim.SGD(model.parameters()), dppf(), model=model)
-    twin = copy.deepcopy(model)
-    update_bn(loader(0), twin)
-    with optimizer.averaged(buffers=Recompute(loader(0))):
-        assert same(model[1].running_var, twin[1].running_var)
 
 
 def test_a_wrong_policy_is_refused_with_what_to_write() -> None:

@@ -133,15 +133,16 @@ def by_hand(name: str) -> tuple[Tensor, list[Tensor]]:
     return evaluated, [flat(model) for model in models]
 
 
-@pytest.mark.parametrize("name", SCHEDULE_FREE)
-def test_a_schedule_free_optimizer_evaluates_the_mean_of_what_each_would(name: str) -> None:
-    outcomes = [outcome[name] for outcome in run_ranks(2, evaluate_schedule_free)]
-    mean, ends = by_hand(name)
-    for (evaluated, restored, end, synchronized), expected in zip(outcomes, ends, strict=True):
-        torch.testing.assert_close(evaluated, mean, rtol=1e-4, atol=1e-5)
-        assert restored
-        torch.testing.assert_close(end, expected, rtol=1e-4, atol=1e-5)
-        assert same(synchronized, outcomes[0][3])
+def test_a_schedule_free_optimizer_evaluates_the_mean_of_what_each_would() -> None:
+    ranks = run_ranks(2, evaluate_schedule_free)
+    for name in SCHEDULE_FREE:
+        mean, ends = by_hand(name)
+        for found, expected in zip(ranks, ends, strict=True):
+            evaluated, restored, end, synchronized = found[name]
+            torch.testing.assert_close(evaluated, mean, rtol=1e-4, atol=1e-5)
+            assert restored
+            torch.testing.assert_close(end, expected, rtol=1e-4, atol=1e-5)
+            assert same(synchronized, ranks[0][name][3])
 
 
 # ---------------------------------------------------------------------------- one rank alone
@@ -196,23 +197,6 @@ def test_layers_that_talk_in_each_pass_are_told_of_with_the_cure() -> None:
     model = nn.Sequential(nn.Linear(6, 8), nn.SyncBatchNorm(8))
     with pytest.warns(UserWarning, match="SyncBatchNorm.*leave convert_sync_batchnorm"):
         ConsensusOptimizer(SGD(model.parameters(), 0.1), NEVER, model=model)
-
-
-class Lookahead(SGD):
-    """Has the method that timm's training script calls after each epoch, where it finds it."""
-
-    def sync_lookahead(self) -> None:
-        for group in self.param_groups:
-            for parameter in group["params"]:
-                parameter.data.zero_()
-
-
-def test_timms_script_finds_the_lookahead_of_the_inner_optimizer() -> None:
-    model = mlp()
-    optimizer: Any = ConsensusOptimizer(Lookahead(model.parameters(), 0.1), NEVER)
-    assert hasattr(optimizer, "sync_lookahead")
-    optimizer.sync_lookahead()
-    assert not flat(model).any()
 
 
 def watch_a_loaded_optimizer(rank: int) -> list[str]:
