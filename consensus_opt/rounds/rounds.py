@@ -1,5 +1,9 @@
 """``Rounds`` counts steps, launches a round when one is due, and applies its result.
 
+A step is ``before_update``, the inner optimizer's update, and ``after_update``. One of them comes
+to ``_round``: the ranks compare their headers (``agreement/``), ``plan`` decides what to send, a
+``Flight`` hands it to the transport, and its ``WriteBack`` moves the parameters.
+
 ``self.state`` is the current state. ``at`` is a copy with the clock of one round: one step ahead
 with ``overlap``, and behind when a resumed run relaunches a round.
 
@@ -14,7 +18,7 @@ applies either kind.
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -31,61 +35,44 @@ from consensus_opt.rounds.agreement.agree import Deferred, Start
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.common_values import CommonValues
-from consensus_opt.rounds.extensions import control_variates, extensions_of
+from consensus_opt.rounds.extensions import extensions_of
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.keeper import Keeper
+from consensus_opt.rounds.lone_loads import LoneLoads
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.plan import is_due, plan, steps_without_round
 from consensus_opt.rounds.state import NO_STEPS, State
 from consensus_opt.rounds.state_dict.format import from_dict, to_dict, warn_of_loss
 from consensus_opt.rounds.step_timer import Computation
 from consensus_opt.rounds.streaming import ahead, feedback
-from consensus_opt.rounds.streaming.meter import Meter
 from consensus_opt.rounds.streaming.parts import is_awaited, part_of, repeats
 from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.rounds.write_back import write_back_for
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.call_counter import call_counter
-from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.tensors import without_autocast
 from consensus_opt.transports.transport import Transport
-
-
-class _Replaced(NamedTuple):
-    """What a load or a reset has replaced, and the other ranks of the node may still have."""
-
-    state: State
-    flight: Flight | None
-    deferred: Deferred | None
-    has_agreed: bool
-    has_stepped: bool
-    watched: int | None
-    variates: control_variates.Variates
 
 
 class Rounds(Keeper):
     """The local steps and the rounds of one worker."""
 
-    _hides_next_update = False
-
     def __init__(self, inventory: Inventory, method: Method) -> None:
         super().__init__(inventory, method)
         self._extensions = extensions_of(method)
         self._flight: Flight | None = None
-        self._replaced: _Replaced | None = None
+        self._lone_loads = LoneLoads(self.checks)
+        self._measurements = statistics.Measurements()
         self._scratch = BufferStore()
         self._backups: list[tuple[Buckets, Buckets]] = []  # (tensors, their copy) for a rollback
         self._has_launched = False  # whether the next step's round has had its check already
-        self._needs_gradient_norm = False  # this step's gradients are yet to be measured
-        self._before_update: tuple[Meter, Tensor] | None = None  # a sample of the parameters
 
     # ------------------------------------------------------------------ a step
 
     def expect_averaged_gradients(self) -> None:
         """Also hide that step from control, because its longer update would raise the target."""
         super().expect_averaged_gradients()
-        self._hides_next_update = self.context.method.steering is not None
+        self._measurements.hides_next_update = self.context.method.steering is not None
 
     @without_autocast()
     def before_update(self, step: Step) -> None:
@@ -100,9 +87,8 @@ class Rounds(Keeper):
         if self._flight is None and self.state.launched is not None:
             self._relaunch(self.state.launched)
         self._find_writes()
-        self._needs_gradient_norm = method.uses_gradients and self.context.has_rounds
-        if self._needs_gradient_norm and step.has_gradients:
-            self._measure_gradients()
+        if changes := self._measurements.begin_step(self.context, self.state, step.has_gradients):
+            self.assign(**changes)
         if step.has_gradients:
             self.monitor.sketch_gradients(self.context, self.route)
         if self._is_flight_due():
@@ -115,7 +101,7 @@ class Rounds(Keeper):
                 self.assign(loss=loss)  # the next round starts before another loss is reported
         for extension in self._extensions:
             extension.before_update(self.context, self.state, step)
-        self._sample_before_update()
+        self._measurements.before_update(self.context, self.state)
 
     def _is_flight_due(self) -> bool:
         """Tell whether this step has to wait for the round in flight, or for its check."""
@@ -133,7 +119,11 @@ class Rounds(Keeper):
         context = self.context
         for extension in self._extensions:
             self.assign(**extension.after_update(context, self.state, step) or {})
-        self._measure_after_update(step)
+        self.monitor.after_update(context, self.state)
+        if not step.has_gradients:
+            self.monitor.sketch_gradients(context, self.route)
+        if changes := self._measurements.after_update(context, self.state):
+            self.assign(**changes)
         self._mark_moved()
         if not context.method.mix_first:
             self._count_step()
@@ -186,41 +176,6 @@ class Rounds(Keeper):
             context.latest_mean.of(method, x)
             for name in method.keeps:
                 self.state.buffers.get(name, x)
-
-    # ------------------------------------------------------------------ what a step measures
-
-    def _sample_before_update(self) -> None:
-        if self._hides_next_update:
-            self._hides_next_update = False
-        elif self.context.method.measures_updates and self.context.has_rounds:
-            meter = self.context.participants(self.state.moved).meter
-            self._before_update = None if meter is None else (meter, meter.sample())
-
-    def _measure_after_update(self, step: Step) -> None:
-        """Add what the next header says of this step's gradients and update to the state."""
-        context = self.context
-        self.monitor.after_update(context, self.state)
-        if not step.has_gradients:
-            self.monitor.sketch_gradients(context, self.route)
-        if (sketch := context.diagnostics.gradient_sketch.take()) is not None:
-            unsent = self.state.sketch
-            self.assign(sketch=sketch if unsent is None else sketch + unsent.to(sketch))
-        if self._needs_gradient_norm:
-            self._measure_gradients()
-        if self._before_update is not None:
-            meter, sample = self._before_update
-            self._before_update = None
-            now = context.participants(self.state.moved).meter  # after ``p.data = ...`` a new one
-            meter = now if now is not None and now.runs == meter.runs else meter
-            update = meter.update_since(sample, is_awaited(context, self.state))
-            if context.method.round_trip > 1 and self.state.update is not None:
-                update = update + self.state.update.to(update)  # control sees them as one step
-            self.assign(update=update)
-
-    def _measure_gradients(self) -> None:
-        if (squared := statistics.gradients_of_step(self.context)) is not None:
-            self.assign(gradients=statistics.with_step(self.state.gradients, squared))
-            self._needs_gradient_norm = False
 
     # ------------------------------------------------------------------ a round
 
@@ -432,23 +387,10 @@ class Rounds(Keeper):
 
     def common_values(self) -> CommonValues:
         context = self.context
-        method = context.method
         x = context.participants(self.state.moved).x
-        compressor = self.state.model_compressor
-        latest = context.latest_mean
-        age = self.state.clock - latest.clock
-        # A write waits for the next launch, and that round's header asks for a new reference.
-        agreement = 2 * method.round_trip - 1
-        if (dropped := latest.dropped_reference) is not None:
-            if compressor is None or compressor.reference(x) is None:
-                return CommonValues(x, lambda: dropped, age + agreement + 1)
-            latest.dropped_reference = None
-        if compressor is not None and method.topology is None:
-            return CommonValues(x, partial(compressor.reference, x), agreement)
-        mean = latest.of(method, x) if self._has_stepped else None
-        cycle = (method.cycle - 1) * getattr(method.timing, "period", 1)
-        rows = None if mean is None else mean.rows
-        return CommonValues(x, lambda: rows, age + cycle)
+        return context.latest_mean.common_values(
+            context.method, x, self.state.model_compressor, self.state.clock, self._has_stepped
+        )
 
     # ------------------------------------------------------------------ other weights
 
@@ -464,17 +406,17 @@ class Rounds(Keeper):
         before = self.state
         has_agreed = self.checks.has_agreed
         loaded = from_dict(self.context, saved)
-        self._keep_until_next_call()
+        self._lone_loads.keep(self.context, self.state, self._flight, self._has_stepped)
         self._forget_flight()
         if loaded.clock != before.clock:
             self.context.diagnostics.watch(None)
         self._resume(loaded)
-        if _turn_of(self.state) == _turn_of(before) and not self.context.method.remembers_others:
+        if self.state.turn == before.turn and not self.context.method.remembers_others:
             # Workers that have not loaded go on to compare headers with their neighbours only.
             self.checks.has_agreed = has_agreed and not self.context.method.adds_differences
 
     def reset_memory(self) -> None:
-        self._keep_until_next_call()
+        self._lone_loads.keep(self.context, self.state, self._flight, self._has_stepped)
         self.assign(buffers=BufferStore(), outer=None, compressors=(), writes=Writes())
         self.drop_flight()
         super().reset_memory()
@@ -493,69 +435,17 @@ class Rounds(Keeper):
         self._flight = None
         self.checks.deferred = None
 
-    # ------------------------------------------------------------------ the ranks of a node
-
     def open_call_counter(self) -> None:
-        """This follows a check at the start, whose clock ranks that have not loaded adopt."""
-        context = self.context
-        if (replaced := self._replaced) is not None:
-            adopted = {name: getattr(self.state, name) for name in ("clock", "exchanges", "period")}
-            self._replaced = replaced._replace(state=replaced.state._replace(**adopted))
-        if self.checks.counter is None and context.ranks_per_node > 1 and not context.is_elastic:
-            self.checks.counter = call_counter(context.transport.levels()[0])
+        self._lone_loads.open_counter(self.context, self.state)
 
     def begin_call(self) -> None:
-        """Begin a step or another collective call; take back a load that the node has not made.
-
-        The method's state belongs to a node, whose ranks share each message and have to apply the
-        same rounds. So a load or a reset of that state counts only if all ranks of the node make it
-        before their next collective call. Otherwise new weights are a write like any other. The
-        inner optimizer keeps what was loaded, as under DistributedDataParallel.
-        """
-        replaced = self._replaced
-        self._replaced = None
-        if (counter := self.checks.counter) is None:
-            return
-        if replaced is None:
-            counter.enter()
-        elif not (counter.do_all_ask() and self._has_turn_of_node()):
-            self._take_back(replaced)
-
-    def _has_turn_of_node(self) -> bool:
-        """Tell whether all ranks of this node have loaded one step, or have reset; collective."""
-        self.context.transport.wait_for_round()
-        rows = gather_numbers(self.context.transport.levels()[0], _turn_of(self.state))
-        return bool((rows == rows[0]).all())
-
-    def _keep_until_next_call(self) -> None:
-        """Remember what a load or a reset is about to replace."""
-        if self.checks.counter is not None and self._replaced is None:
-            self._replaced = _Replaced(
-                self.state,
-                self._flight,
-                self.checks.deferred,
-                self.checks.has_agreed,
-                self._has_stepped,
-                self.context.diagnostics.watched,
-                control_variates.of(self.context.engine.state),
-            )
-
-    def _take_back(self, replaced: _Replaced) -> None:
-        loaded = self.state.clock
-        self.state = replaced.state
-        self._flight = replaced.flight
-        self.checks.deferred = replaced.deferred
-        self.checks.has_agreed = replaced.has_agreed
-        self._has_stepped = replaced.has_stepped
-        self.context.diagnostics.watched = replaced.watched
-        control_variates.restore(self.context.engine.state, replaced.variates)
-        self.checks.lead = max(self.checks.lead, loaded - self.state.clock)
-        if loaded != self.state.clock:
-            warn_of_loss(
-                f"the method's state of step {loaded}",
-                "not all ranks of this node have loaded it, and they share that state; call "
-                "optimizer.load_state_dict() on all ranks, with the same step",
-            )
+        """Begin a step or another collective call; take back a load that the node has not made."""
+        if (replaced := self._lone_loads.enter_call(self.context, self.state)) is not None:
+            loaded_clock = self.state.clock
+            self.state = replaced.state
+            self._flight = replaced.flight
+            self._has_stepped = replaced.has_stepped
+            self._lone_loads.take_back(self.context, replaced, loaded_clock)
 
     # ------------------------------------------------------------------ other workers
 
@@ -601,8 +491,7 @@ class Rounds(Keeper):
         self, transport: Transport, shards: Transport | None = None, restarted: bool = False
     ) -> None:
         super().connect(transport, shards, restarted)
-        self.checks.counter = None
-        self._replaced = None
+        self._lone_loads.forget_node()
 
     def _set_rank(self, workers: int, worker: int | None) -> None:
         if self.state.worker != worker and self.context.method.remembers_others:
@@ -657,8 +546,3 @@ class Rounds(Keeper):
     def free_scratch(self) -> None:
         if self._flight is None:
             self._scratch = BufferStore()
-
-
-def _turn_of(state: State) -> list[float]:
-    """Return the numbers that determine which messages a rank sends next."""
-    return [state.clock, state.exchanges, state.launched is not None]

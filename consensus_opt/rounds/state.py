@@ -96,6 +96,11 @@ class State(NamedTuple):
         first = next(iter(self.compressors), None)
         return first if isinstance(first, ModelCompressor) else None
 
+    @property
+    def turn(self) -> list[float]:
+        """The numbers that determine which messages a rank sends next."""
+        return [self.clock, self.exchanges, self.launched is not None]
+
     def reset(self) -> State:
         """Return the state without what is invalid after the workers change.
 

@@ -1,4 +1,4 @@
-"""Sums of losses and of squared gradient norms over the steps since the last round.
+"""What a worker measures in its steps for the next round: losses, gradients and updates.
 
 The critical consensus distance is proportional to the gradients' norm (Kong et al., ICML 2021).
 Gradients are measured as ``step()`` finds them: clipped, if the user clips, and without weight
@@ -13,10 +13,56 @@ import torch
 from torch import Tensor
 
 from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.state import Changes, State
+from consensus_opt.rounds.streaming.meter import Meter
+from consensus_opt.rounds.streaming.parts import is_awaited
 from consensus_opt.transports.tensors import local, norms
 
 
-def gradients_of_step(context: Context) -> Tensor | None:
+class Measurements:
+    """Measures a step's gradients and its update, as far as the method needs them."""
+
+    def __init__(self) -> None:
+        self.hides_next_update = False
+        self._needs_gradient_norm = False  # this step's gradients are yet to be measured
+        self._before_update: tuple[Meter, Tensor] | None = None  # a sample of the parameters
+
+    def begin_step(self, context: Context, state: State, has_gradients: bool) -> Changes:
+        """Measure the gradients now if they are final, and otherwise after the update."""
+        self._needs_gradient_norm = context.method.uses_gradients and context.has_rounds
+        return self._gradient_norm(context, state) if has_gradients else {}
+
+    def before_update(self, context: Context, state: State) -> None:
+        if self.hides_next_update:
+            self.hides_next_update = False
+        elif context.method.measures_updates and context.has_rounds:
+            meter = context.participants(state.moved).meter
+            self._before_update = None if meter is None else (meter, meter.sample())
+
+    def after_update(self, context: Context, state: State) -> Changes:
+        """Return what the next header says of this step's gradients and update."""
+        changes = self._gradient_norm(context, state)
+        if (sketch := context.diagnostics.gradient_sketch.take()) is not None:
+            changes["sketch"] = sketch if state.sketch is None else sketch + state.sketch.to(sketch)
+        if self._before_update is not None:
+            meter, sample = self._before_update
+            self._before_update = None
+            now = context.participants(state.moved).meter  # after ``p.data = ...`` a new one
+            meter = now if now is not None and now.runs == meter.runs else meter
+            update = meter.update_since(sample, is_awaited(context, state))
+            if context.method.round_trip > 1 and state.update is not None:
+                update = update + state.update.to(update)  # control sees them as one step
+            changes["update"] = update
+        return changes
+
+    def _gradient_norm(self, context: Context, state: State) -> Changes:
+        if not self._needs_gradient_norm or (squared := _gradients_of_step(context)) is None:
+            return {}
+        self._needs_gradient_norm = False
+        return {"gradients": with_step(state.gradients, squared)}
+
+
+def _gradients_of_step(context: Context) -> Tensor | None:
     """Return this rank's share of ``||g||^2``; None where there are no gradients."""
     if (norm := context.engine.gradient_norm()) is not None:
         return torch.tensor(norm**2 / context.shards.size, dtype=torch.float64, device="cpu")

@@ -1,0 +1,97 @@
+"""Takes back a load or a reset that only some ranks of a node have made.
+
+The method's state belongs to a node, whose ranks share each message and have to apply the same
+rounds. So a load or a reset of that state counts only if all ranks of the node make it before their
+next collective call. Otherwise new weights are a write like any other. The inner optimizer keeps
+what was loaded, as under DistributedDataParallel.
+"""
+
+from typing import NamedTuple
+
+from consensus_opt.rounds.agreement.agree import Checks, Deferred
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.extensions import control_variates
+from consensus_opt.rounds.flight import Flight
+from consensus_opt.rounds.state import State
+from consensus_opt.rounds.state_dict.format import warn_of_loss
+from consensus_opt.transports.call_counter import call_counter
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers
+
+
+class Replaced(NamedTuple):
+    """What a load or a reset has replaced, and the other ranks of the node may still have."""
+
+    state: State
+    flight: Flight | None
+    has_stepped: bool
+    deferred: Deferred | None
+    has_agreed: bool
+    watched: int | None
+    variates: control_variates.Variates
+
+
+class LoneLoads:
+    """Keeps what was replaced until the next collective call, which shows whether that counts."""
+
+    def __init__(self, checks: Checks) -> None:
+        self._checks = checks
+        self._replaced: Replaced | None = None
+
+    def open_counter(self, context: Context, state: State) -> None:
+        """This follows a check at the start, whose clock ranks that have not loaded adopt."""
+        if (replaced := self._replaced) is not None:
+            adopted = {name: getattr(state, name) for name in ("clock", "exchanges", "period")}
+            self._replaced = replaced._replace(state=replaced.state._replace(**adopted))
+        if self._checks.counter is None and context.ranks_per_node > 1 and not context.is_elastic:
+            self._checks.counter = call_counter(context.transport.levels()[0])
+
+    def forget_node(self) -> None:
+        self._checks.counter = None
+        self._replaced = None
+
+    def keep(
+        self, context: Context, state: State, flight: Flight | None, has_stepped: bool
+    ) -> None:
+        """Remember what a load or a reset is about to replace."""
+        if self._checks.counter is not None and self._replaced is None:
+            self._replaced = Replaced(
+                state,
+                flight,
+                has_stepped,
+                self._checks.deferred,
+                self._checks.has_agreed,
+                context.diagnostics.watched,
+                control_variates.of(context.engine.state),
+            )
+
+    def enter_call(self, context: Context, state: State) -> Replaced | None:
+        """Count a collective call; return what has to come back, if this rank has loaded alone."""
+        replaced = self._replaced
+        self._replaced = None
+        if (counter := self._checks.counter) is None:
+            return None
+        if replaced is None:
+            counter.enter()
+            return None
+        return None if counter.do_all_ask() and _has_turn_of_node(context, state) else replaced
+
+    def take_back(self, context: Context, replaced: Replaced, loaded_clock: int) -> None:
+        """Restore all but the first three fields, which belong to ``Rounds``, and warn."""
+        self._checks.deferred = replaced.deferred
+        self._checks.has_agreed = replaced.has_agreed
+        context.diagnostics.watched = replaced.watched
+        control_variates.restore(context.engine.state, replaced.variates)
+        self._checks.lead = max(self._checks.lead, loaded_clock - replaced.state.clock)
+        if loaded_clock != replaced.state.clock:
+            warn_of_loss(
+                f"the method's state of step {loaded_clock}",
+                "not all ranks of this node have loaded it, and they share that state; call "
+                "optimizer.load_state_dict() on all ranks, with the same step",
+            )
+
+
+def _has_turn_of_node(context: Context, state: State) -> bool:
+    """Tell whether all ranks of this node have loaded one step, or have reset; collective."""
+    context.transport.wait_for_round()
+    rows = gather_numbers(context.transport.levels()[0], state.turn)
+    return bool((rows == rows[0]).all())
