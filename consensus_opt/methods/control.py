@@ -88,11 +88,13 @@ class Outcome:
         exchanges: Number of exchanges, at least 1.
         distance: The distance after them; None where nothing was measured.
         target: The distance aimed at; None outside of the controlled phase.
+        is_limited: Whether it aims at a target with as many exchanges as are allowed.
     """
 
     exchanges: int
     distance: float | None = None
     target: float | None = None
+    is_limited: bool = False
 
 
 class Control:
@@ -191,4 +193,6 @@ class KeepBelow(Control):
                 advice = f"no number of exchanges reaches the target {limit:g}; write 16"
                 check_limit(self.max_exchanges, MAX_EXCHANGES, "max_exchanges", advice)
             made, after = made + 1, next(forecast)
-        return Outcome(made, after.value, limit if math.isfinite(limit) else None)
+        if not math.isfinite(limit):
+            return Outcome(made, after.value)
+        return Outcome(made, after.value, limit, is_limited=made == self.max_exchanges)

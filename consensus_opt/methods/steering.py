@@ -11,7 +11,6 @@ from typing import Literal
 from consensus_opt.errors import integer_field, positive, switch_fields
 from consensus_opt.methods.control import Control
 from consensus_opt.methods.default_rule import DefaultRule
-from consensus_opt.methods.link import Link
 from consensus_opt.methods.steering_rules import FixedShare, Rule, StepTarget
 from consensus_opt.methods.steering_state import Reading, SteeringState
 from consensus_opt.topology.mixing_matrix import check_limit
@@ -101,9 +100,12 @@ class Steering(Control):
         """Return how many of the model's parts the next exchange sends; one before any reading."""
         return max(1, min(parts, math.floor((state.level or 0.0) * parts)))
 
-    def is_capped_by_bytes(self, reading: Reading, link: Link) -> bool:
-        """Tell whether ``max_bytes`` is the tighter of the two limits."""
+    def binding_limit(self, state: SteeringState, reading: Reading | None) -> str:
+        """Return the name of the field that keeps control from sending more."""
+        if self.max_share is not None and state.level == self.max_share:
+            return "max_share"
         allowed = self.max_bytes if isinstance(self.max_bytes, int) else math.inf
-        if self.follows_link and link.is_known:
-            allowed = link.awaited_bytes if self.max_exchanges else link.hidden_bytes
-        return allowed < max(1, self.max_exchanges) * reading.exchange_bytes
+        if self.follows_link and state.link.is_known:
+            allowed = state.link.awaited_bytes if self.max_exchanges else state.link.hidden_bytes
+        is_tighter = reading and allowed < max(1, self.max_exchanges) * reading.exchange_bytes
+        return "max_bytes" if is_tighter else "max_exchanges"

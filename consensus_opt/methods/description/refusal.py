@@ -27,6 +27,11 @@ class Refusal(Exception):
     advice: Mapping[str, Any] = field(default_factory=dict)
 
 
+def given_twice(key: object, given: Mapping[Any, Any]) -> Refusal:
+    """Return the refusal of an argument that has two values."""
+    return Refusal(f"{key} is given twice; leave one out", given)
+
+
 @contextmanager
 def refusing(source: str, spell: Callable[[str, Any], str]) -> Iterator[None]:
     """Raise a :class:`Refusal` as a ``ValueError``, with arguments as this source spells them."""

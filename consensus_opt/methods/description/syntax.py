@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from consensus_opt.methods.description.refusal import Refusal, shortened
+from consensus_opt.methods.description.refusal import Refusal, given_twice, shortened
 
 MAX_CHARACTERS = 50_000
 MAX_DEPTH = 16
@@ -74,7 +74,7 @@ class _Parser:
             else:
                 key, position = position, position + 1
             if key in items:
-                raise Refusal(f"{key} is given twice; leave one out")
+                raise given_twice(key, {})
             items[key] = self._value(depth + 1)
             if self._take(rf",|(?={re.escape(closing)})") is None:
                 raise self._unexpected(f"a comma or {closing}")
@@ -159,7 +159,7 @@ def flattened(given: Mapping[Any, Any], name: str, *synonyms: str) -> Settings:
 
 def _joined(some: Settings, others: Settings) -> Settings:
     for key in some.keys() & others.keys():
-        raise Refusal(f"{key} is given twice; leave one out", {key: others[key]})
+        raise given_twice(key, {key: others[key]})
     return some | others
 
 

@@ -22,7 +22,7 @@ from torch import optim
 from consensus_opt import topology as graphs
 from consensus_opt.compression.parameters import KINDS
 from consensus_opt.methods import auto, averaging, control, method, recipes, schedules, timing
-from consensus_opt.methods.description.refusal import Refusal, guess
+from consensus_opt.methods.description.refusal import Refusal, given_twice, guess
 from consensus_opt.methods.description.syntax import Settings, flattened, snake_case, squeezed
 from consensus_opt.methods.outer import OuterOptimizer
 
@@ -79,7 +79,7 @@ def checked(function: Any, given: Settings, **others: Any) -> dict[str, Any]:
     for typed, value in given.items():
         key = dict(enumerate(positional)).get(typed, typed)
         if key in arguments:
-            raise Refusal(f"{key} is given twice; leave one out", {typed: value})
+            raise given_twice(key, {typed: value})
         if key not in hints:
             fault = "needs a name for that" if isinstance(typed, int) else "has no such argument"
             reason = f"{name} {fault}{guess(key, hints)}; it takes {', '.join(hints) or 'none'}"

@@ -127,7 +127,7 @@ class Check:
             busy_time=context.timer.busy if is_step else 0.0,
             is_launch=is_launch or is_ahead,
             is_ahead=is_ahead,
-            notes=diagnostics.notes[1],
+            notes=diagnostics.notes_checksum,
             risk=max(diagnostics.risks),
             request=diagnostics.request,
             parts=self.part.size,

@@ -42,7 +42,8 @@ class Diagnostics:
         risks: The reasons against streaming that this rank has found; its headers name the worst.
         are_averaged: Whether the last comparison found that the workers' gradients are the same;
             None before the first one.
-        notes: What :meth:`note` has got for the next header: consequences and a checksum.
+        notes: What :meth:`note` has got for the next header: the consequence of each thing.
+        notes_checksum: That of their values, which the header carries.
         request: What the next header has in its field of that name.
         examined: The names of the parameters that no round averages, and that have changed.
         rescaled: The optimizer's settings whose change the log has named.
@@ -55,7 +56,8 @@ class Diagnostics:
         self.risks = {Risk.NONE}
         self.frozen = FrozenWeights()
         self.are_averaged: bool | None = None
-        self.notes: tuple[dict[str, str | Risk], int] = {}, 0
+        self.notes: dict[str, str | Risk] = {}
+        self.notes_checksum = 0
         self.request = 0
         self.examined: set[str] = set()
         self.rescaled: set[str] = set()
@@ -83,12 +85,13 @@ class Diagnostics:
             return
         self._compare_samples(rank, own, peers)
         if any(other.notes != own.notes for other in peers.values()):
-            for what, consequence in self.notes[0].items():
+            for what, consequence in self.notes.items():
                 if isinstance(consequence, Risk):
                     self.risks.add(consequence)
                 else:
                     self.warn_once(what, consequence)
-        self.notes = {}, 0
+        self.notes = {}
+        self.notes_checksum = 0
         rates = {rank: own.lr} | {m: other.lr for m, other in peers.items()}
         if len(set(rates.values())) > 1:
             self.warn_once("rates", _different_rates(own, rates))
@@ -110,8 +113,8 @@ class Diagnostics:
 
     def note(self, what: str, consequence: str | Risk, values: object) -> None:
         """Warn or report a risk in the next round, unless all workers have noted these values."""
-        consequences, noted = self.notes
-        self.notes = consequences | {what: consequence}, fingerprint(f"{noted} {values}")
+        self.notes[what] = consequence
+        self.notes_checksum = fingerprint(f"{self.notes_checksum} {values}")
 
     def check_schedules(
         self, force: Force, lr: float, peak: float, spell: Callable[[str, object], str]
@@ -145,7 +148,7 @@ class Diagnostics:
         if force.radius is None and max(push_now / _MAX_RADIUS, push) / pull > norm:
             self.warn_once("large radius", _large_radius(pull, push, norm))
 
-    def count_rebuild(self, is_rounded: bool = False) -> None:
+    def count_rebuild(self, is_rounded: bool) -> None:
         """Count a reference that is rebuilt after a write by the script, and warn of many."""
         self._rebuilds += 1
         if self._rebuilds == PATIENCE:

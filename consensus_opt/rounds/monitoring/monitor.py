@@ -9,7 +9,6 @@ import torch
 
 from consensus_opt.backends.route import Route
 from consensus_opt.compression.parameters import model_compressor
-from consensus_opt.methods.control import KeepBelow
 from consensus_opt.methods.steering import Steering
 from consensus_opt.methods.steering_state import Reading
 from consensus_opt.rounds.context import Context
@@ -216,18 +215,12 @@ def _limit(flight: Flight, state: State, is_steering_limited: bool) -> str | Non
     """Return the argument that has kept control from sending more, as the user writes it."""
     method = flight.context.method
     spell = flight.context.engine.spell
+    if method.steering is not None and is_steering_limited:
+        reading = flight.plan.measured.reading if flight.plan.measured else None
+        name = method.steering.binding_limit(state.steering, reading)
+        return spell(name, getattr(method.steering, name))
     outcome = flight.plan.outcome
-    if (steering := method.steering) is not None and is_steering_limited:
-        if steering.max_share is not None and state.steering.level == steering.max_share:
-            return spell("max_share", steering.max_share)
-        reading = flight.plan.measured and flight.plan.measured.reading
-        if reading and steering.is_capped_by_bytes(reading, state.steering.link):
-            return spell("max_bytes", steering.max_bytes)
-        return spell("max_exchanges", steering.max_exchanges)
-    if isinstance(method.control, KeepBelow) and outcome.target is not None:
-        is_limited = outcome.exchanges == method.control.max_exchanges
-        return spell("max_exchanges", outcome.exchanges) if is_limited else None
-    return None
+    return spell("max_exchanges", outcome.exchanges) if outcome.is_limited else None
 
 
 def _distance(flight: Flight) -> tuple[float | None, str]:

@@ -67,7 +67,7 @@ class OwnSaves:
             if context.is_rank_0:
                 diagnostics.warn_once("own model", _WARNING)
             self.stop()
-        elif diagnostics.notes[0]:  # other notes share the header's field: try later
+        elif diagnostics.notes:  # other notes share the header's field: try later
             return
         elif not context.is_elastic:  # there one node gives its state to a newcomer
             diagnostics.note("own model", _WARNING, "saved")
