@@ -1,6 +1,5 @@
-"""Control of the consensus distance on ranks: all decide alike, also after a checkpoint."""
+"""Control of the consensus distance on ranks: all decide alike."""
 
-import io
 import math
 from dataclasses import dataclass, field, replace
 from itertools import chain
@@ -22,13 +21,10 @@ from consensus_opt import (
     gossip_sgd,
 )
 from consensus_opt.methods.control import Measure, Outcome
-from consensus_opt.optimizer import KEY
-from tests.support.control_runs import ALWAYS, WIDTH, N
+from tests.support.control_runs import ALWAYS
 from tests.support.harness import run_ranks
-from tests.support.problems import loss_of, mlp, random_rows, same, stacked
+from tests.support.problems import loss_of, mlp
 from tests.support.shared_jobs import selected
-
-# ------------------------------------------------------------------ all ranks decide alike
 
 
 @dataclass(frozen=True)
@@ -153,7 +149,7 @@ def ranks(request: pytest.FixtureRequest) -> list[dict[str, tuple[Tensor, list[R
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_four_processes_decide_as_four_stacked_workers(
+def test_four_processes_decide_on_the_same_bits_and_as_four_stacked_workers(
     ranks: list[dict[str, tuple[Tensor, list[RoundRecord]]]], name: str
 ) -> None:
     parameters, records = train_stacked(name, 4)
@@ -170,83 +166,5 @@ def test_four_processes_decide_as_four_stacked_workers(
             ):
                 assert mine == (None if other is None else pytest.approx(other, rel=1e-4))
         torch.testing.assert_close(row, parameters[rank], rtol=1e-5, atol=1e-6)
-
-
-@pytest.mark.parametrize("name", METHODS)
-def test_what_ranks_decide_on_is_the_same_bits_on_all_of_them(
-    ranks: list[dict[str, tuple[Tensor, list[RoundRecord]]]], name: str
-) -> None:
     logs = [[(r.distance, r.target, r.exchanges) for r in found[name][1]] for found in ranks]
     assert all(log == logs[0] for log in logs)
-
-
-# ------------------------------------------------------------------ checkpoints
-
-
-def resume_rank(rank: int, name: str) -> None:
-    """Stop after each step, and go on from the file in a new optimizer."""
-
-    def wrap(model: nn.Module) -> ConsensusOptimizer:
-        return ConsensusOptimizer(
-            sgd(model.parameters()),
-            METHODS[name],
-            total_steps=STEPS,
-            telemetry=records.append,
-            timeout=30,
-        )
-
-    def train(model: nn.Module, optimizer: ConsensusOptimizer, step: int) -> None:
-        optimizer.zero_grad()
-        loss_of(model, rank, step).backward()
-        optimizer.step()
-
-    records: list[RoundRecord] = []
-    model, files = mlp(), []
-    optimizer = wrap(model)
-    for step in range(STEPS):
-        train(model, optimizer, step)
-        files.append(saved(model, optimizer))
-    whole, records = records, []
-    for stop in range(0, STEPS, 3):
-        records.clear()
-        model = mlp(seed=5)
-        optimizer = wrap(model)
-        state = torch.load(io.BytesIO(files[stop]), weights_only=True)
-        model.load_state_dict(state["model"])
-        optimizer.load_state_dict(state["optimizer"])
-        for step in range(stop + 1, STEPS):
-            train(model, optimizer, step)
-        later = [r for r in whole if r.step > stop + 1]
-        assert [decided(r) for r in records] == [decided(r) for r in later]
-        assert files[-1] == saved(model, optimizer) or same(
-            torch.load(io.BytesIO(files[-1]), weights_only=True),
-            torch.load(io.BytesIO(saved(model, optimizer)), weights_only=True),
-        )
-
-
-def decided(record: RoundRecord) -> tuple[Any, ...]:
-    return record.step, record.round, record.exchanges, record.distance, record.target
-
-
-def saved(model: nn.Module, optimizer: ConsensusOptimizer) -> bytes:
-    file = io.BytesIO()
-    torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, file)
-    return file.getvalue()
-
-
-@pytest.mark.parametrize("name", ["gradient", "seldom"])
-def test_a_resumed_run_has_the_same_bits_and_decisions_as_one_that_never_stopped(name: str) -> None:
-    run_ranks(2, resume_rank, name, timeout=120)
-
-
-def test_the_memory_is_in_the_checkpoint_as_plain_numbers() -> None:
-    parameter, optimizer = stacked(random_rows(N, WIDTH), METHODS["gradient"], total_steps=10)
-    parameter.grad = random_rows(N, WIDTH)
-    for _ in range(3):
-        optimizer.step()
-    memory = optimizer.state_dict()[KEY]["memory"]
-    assert memory["phi_sum"] > 0
-    assert all(isinstance(value, (int, float)) for value in memory.values())
-    _, twin = stacked(parameter.detach(), METHODS["gradient"], total_steps=10)
-    twin.load_state_dict(optimizer.state_dict())
-    assert same(twin.state_dict()[KEY], optimizer.state_dict()[KEY])

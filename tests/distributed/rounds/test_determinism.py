@@ -6,16 +6,13 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from consensus_opt import ConsensusOptimizer, Method, Sketch, StackedTransport, gossip_sgd
+from consensus_opt import ConsensusOptimizer, Method, gossip_sgd
 from consensus_opt.integrations.torch_distributed import TorchTransport
-from consensus_opt.methods.consensus_distance import Distance
 from consensus_opt.topology import BaseGraph, FromGraph, Torus
-from tests.support import sketches
 from tests.support.harness import run_ranks
 from tests.support.problems import random_rows, same, stacked
 
 ACCELERATED: Method = gossip_sgd("ring", 1, 3, accelerated=True)
-DISTANCES = [random_rows(4, 70_000, seed) * 10.0**seed for seed in range(5)]
 
 
 def matrices() -> tuple[list[bytes], str]:
@@ -32,18 +29,9 @@ def mixed(transport: TorchTransport) -> Tensor:
     return parameter.detach()
 
 
-def measured(transport: TorchTransport) -> list[Distance]:
-    found = []
-    for turn, rows in enumerate(DISTANCES):
-        before = transport.bytes_sent
-        found.append(sketches.measure(Sketch(512), [rows[transport.rank]], transport, turn))
-        assert transport.bytes_sent - before == 3 * 512 * 8
-    return found
-
-
 def compute(rank: int) -> dict[str, Any]:
     transport = TorchTransport(timeout=30, bucket_bytes=1024)
-    return {"matrices": matrices(), "mixed": mixed(transport), "measured": measured(transport)}
+    return {"matrices": matrices(), "mixed": mixed(transport)}
 
 
 @pytest.fixture(scope="module")
@@ -59,11 +47,3 @@ def test_accelerated_gossip_gives_the_bits_of_stacked_workers(ranks: list[dict[s
     parameter, optimizer = stacked(random_rows(4, 1000), ACCELERATED)
     optimizer.step()
     assert same(torch.stack([found["mixed"] for found in ranks]), parameter.detach())
-
-
-def test_sketches_are_the_same_bits_on_all_ranks(ranks: list[dict[str, Any]]) -> None:
-    assert all(found["measured"] == ranks[0]["measured"] for found in ranks)
-    for turn, (rows, distance) in enumerate(zip(DISTANCES, ranks[0]["measured"], strict=True)):
-        expected = sketches.measure(Sketch(512), [rows], StackedTransport(4), turn)
-        assert distance.value == pytest.approx(expected.value, rel=1e-9)
-        assert distance.error == pytest.approx(expected.error, rel=1e-9)

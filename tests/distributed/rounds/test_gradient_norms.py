@@ -21,7 +21,8 @@ def amp_phi(
 ) -> tuple[float, float]:
     """phi^2 as it went into the round after one step of two workers, of which this is one."""
     model = mlp()
-    optimizer = ConsensusOptimizer(torch.optim.SGD(model.parameters(), lr=0.1), METHOD, timeout=30)
+    inner = torch.optim.SGD(model.parameters(), lr=0.1, weight_decay=0.5)
+    optimizer = ConsensusOptimizer(inner, METHOD, timeout=30)
     loop(model, optimizer, GradScaler("cpu", init_scale=1024.0))
     memory = optimizer.state_dict()[KEY]["memory"]
     return memory["phi_sum"], memory["phi_weight"]
@@ -57,7 +58,12 @@ def unscaled_and_clipped(
     scaler.update()
 
 
-LOOPS = {f.__name__: f for f in (plain, unscaled, accumulated)}
+def without_a_scaler(model: nn.Module, optimizer: ConsensusOptimizer, _: GradScaler) -> None:
+    loss_of(model, 0, 0).backward()
+    optimizer.step()
+
+
+LOOPS = {f.__name__: f for f in (plain, unscaled, accumulated, without_a_scaler)}
 
 
 def amp_rank(rank: int) -> dict[str, tuple[float, float]]:
@@ -76,7 +82,7 @@ def overflow_then_plain(
     scaler.update()
 
 
-def test_under_a_scaler_phi_is_that_of_the_unscaled_gradients() -> None:
+def test_phi_is_that_of_the_unscaled_and_clipped_gradients_without_weight_decay() -> None:
     model = mlp()
     loss_of(model, 0, 0).backward()
     by_hand = squared_norm(model)
@@ -88,20 +94,3 @@ def test_under_a_scaler_phi_is_that_of_the_unscaled_gradients() -> None:
         assert found["unscaled_and_clipped"][0] == pytest.approx(1e-6, rel=1e-2)
         # Rank 1 overflowed: what is known is rank 0's norm.
         assert found["overflow"] == (pytest.approx(by_hand, rel=1e-5), 1.0)
-
-
-def test_clipping_comes_before_the_measurement_and_weight_decay_after_it() -> None:
-    for by_hand, phi in run_ranks(2, clip_rank):
-        assert phi == pytest.approx(by_hand)
-
-
-def clip_rank(rank: int) -> tuple[float, float]:
-    model = mlp()
-    optimizer = ConsensusOptimizer(
-        torch.optim.SGD(model.parameters(), lr=0.1, weight_decay=0.5), METHOD, timeout=30
-    )
-    loss_of(model, 0, 0).backward()
-    nn.utils.clip_grad_norm_(model.parameters(), 0.1)
-    by_hand = squared_norm(model)
-    optimizer.step()
-    return by_hand, optimizer.state_dict()[KEY]["memory"]["phi_sum"]

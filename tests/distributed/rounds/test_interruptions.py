@@ -260,6 +260,20 @@ dist.destroy_process_group()
 print("rank has come to its end")
 """
 
+TRAVELLING = """
+import torch, torch.distributed as dist
+from consensus_opt import ConsensusOptimizer, local_sgd
+
+dist.init_process_group("gloo")
+model = torch.nn.Linear(2000, 2000)
+optimizer = ConsensusOptimizer(torch.optim.SGD(model.parameters()), local_sgd(2, overlap=True))
+for _ in range(5):
+    model(torch.randn(4, 2000)).sum().backward()
+    optimizer.step()
+print("rank has come to its end", flush=True)
+dist.destroy_process_group()
+"""
+
 THREADS = """
 import atexit, os, pathlib, sys, time
 import torch, torch.distributed as dist
@@ -302,9 +316,10 @@ def run_two(folder: Path, text: str, *arguments: str) -> str:
     return run.output
 
 
-def test_a_program_may_end_inside_averaged(tmp_path: Path) -> None:
+@pytest.mark.parametrize("text", [BLOCK, TRAVELLING], ids=["averaged()", "round"])
+def test_a_program_may_end_inside_averaged_or_during_a_round(text: str, tmp_path: Path) -> None:
     """Nothing is put back into tensors that Python has begun to take apart."""
-    assert run_two(tmp_path, BLOCK).count("rank has come to its end") == 2
+    assert run_two(tmp_path, text).count("rank has come to its end") == 2
 
 
 def test_the_engines_threads_end_before_python_does(tmp_path: Path) -> None:
@@ -351,22 +366,3 @@ def test_telemetry_that_fails_warns_and_training_goes_on(tmp_path: Path) -> None
     assert same(loud, quiet)
     lines = [*(tmp_path / "kept").open(), *(folder / "rounds.jsonl").open()]
     assert [json.loads(line)["step"] for line in lines] == [1, 4]
-
-
-TRAVELLING = """
-import torch, torch.distributed as dist
-from consensus_opt import ConsensusOptimizer, local_sgd
-
-dist.init_process_group("gloo")
-model = torch.nn.Linear(2000, 2000)
-optimizer = ConsensusOptimizer(torch.optim.SGD(model.parameters()), local_sgd(2, overlap=True))
-for _ in range(5):
-    model(torch.randn(4, 2000)).sum().backward()
-    optimizer.step()
-print("all steps are taken", flush=True)
-dist.destroy_process_group()
-"""
-
-
-def test_a_program_may_end_while_a_round_travels(tmp_path: Path) -> None:
-    assert run_two(tmp_path, TRAVELLING).count("all steps are taken") == 2

@@ -72,12 +72,6 @@ def test_records_tell_how_long_steps_take_the_fastest_and_the_slowest_rank() -> 
         assert all(getattr(record, name) == getattr(other, name) for name in times)
 
 
-def test_a_record_of_gossip_knows_no_distance() -> None:
-    (record,) = run(gossip_sgd("ring", exchanges=3), 1)
-    assert (record.exchanges, record.distance, record.distance_source) == (3, None, None)
-    assert record.bytes_sent == 3 * N * 2 * 4 * WIDTH
-
-
 def test_json_lines_holds_the_records_and_appends(tmp_path: Path) -> None:
     path = tmp_path / "deep" / "rounds.jsonl"
     records = run(dppf(alpha=0.3, lam=0.7, period=2), 6, JsonLines(path))
@@ -98,8 +92,11 @@ def test_tensorboard_holds_each_number_at_the_step_of_its_round(tmp_path: Path) 
     assert "consensus/step" not in events.Tags()["scalars"]
 
 
-def test_what_is_not_known_is_null_in_json_and_absent_in_tensorboard(tmp_path: Path) -> None:
-    run(gossip_sgd("ring"), 1, JsonLines(tmp_path / "rounds.jsonl"), TensorBoard(tmp_path))
+def test_gossips_unknown_distance_is_null_in_json_and_absent_in_tensorboard(tmp_path: Path) -> None:
+    sinks = JsonLines(tmp_path / "rounds.jsonl"), TensorBoard(tmp_path)
+    (record,) = run(gossip_sgd("ring", exchanges=3), 1, *sinks)
+    assert (record.exchanges, record.distance, record.distance_source) == (3, None, None)
+    assert record.bytes_sent == 3 * N * 2 * 4 * WIDTH
     assert json.loads((tmp_path / "rounds.jsonl").read_text())["distance"] is None
     tags = EventAccumulator(str(tmp_path)).Reload().Tags()["scalars"]
     assert "consensus/bytes_sent" in tags
