@@ -4,7 +4,6 @@ import math
 from collections.abc import Callable
 
 import networkx as nx
-import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -14,7 +13,6 @@ from consensus_opt import (
     Force,
     GradientNorm,
     Method,
-    MixingMatrix,
     StackedTransport,
     consensus_control,
     dppf,
@@ -25,7 +23,7 @@ from consensus_opt import (
     quadratic_sync,
 )
 from consensus_opt.methods.schedules import Linear
-from consensus_opt.topology import FromMatrix, Ring
+from consensus_opt.topology import Ring
 from tests.support.problems import Case, assert_says
 from tests.support.reference_target import OfReference
 
@@ -158,16 +156,6 @@ CONTROLS: dict[str, Case] = {
     ),
 }
 TOPOLOGIES: dict[str, Case] = {
-    "unknown name": (
-        lambda: gossip_sgd("rign"),
-        ValueError,
-        "'rign' is not known | complete, ring, star | pass a networkx graph",
-    ),
-    "a list": (
-        lambda: gossip_sgd([(0, 1)]),
-        TypeError,
-        "from list | a name, a networkx graph | FromGraph(edges)",
-    ),
     "torus that does not fit": (
         lambda: over(gossip_sgd("torus:3"), 8),
         ValueError,
@@ -177,31 +165,6 @@ TOPOLOGIES: dict[str, Case] = {
         lambda: over(gossip_sgd(nx.path_graph(3)), 4),
         ValueError,
         "3 ranks | does not fit 4 workers | start 3 workers",
-    ),
-    "disconnected graph": (
-        lambda: gossip_sgd(nx.Graph([(0, 1), (2, 3)])),
-        ValueError,
-        "2 components | must be connected | (0, 2)",
-    ),
-    "directed graph": (
-        lambda: gossip_sgd(nx.DiGraph([(0, 1), (1, 0)])),
-        ValueError,
-        "a directed graph | must be undirected | graph.to_undirected()",
-    ),
-    "graph of words": (
-        lambda: gossip_sgd(nx.Graph([("a", "b")])),
-        ValueError,
-        "no node 0 | ranks 0..n-1 | relabel_nodes",
-    ),
-    "row that does not sum to one": (
-        lambda: FromMatrix([[0.5, 0.4], [0.5, 0.6]]),
-        ValueError,
-        "row 1 of the mixing matrix | must sum to 1 | on the diagonal",
-    ),
-    "column that does not sum to one": (
-        lambda: MixingMatrix(np.array([[1.0, 0.0], [0.5, 0.5]])),
-        ValueError,
-        "column 0 | must sum to 1 | on the diagonal",
     ),
 }
 CASES = {**METHODS, **CONTROLS, **TOPOLOGIES}

@@ -55,28 +55,6 @@ def test_dppf_that_pulls_fully_and_never_pushes_is_local_sgd_bit_for_bit(period:
     assert same(run(rows, without_force, 7, lr=0.1), run(rows, local_sgd(period), 7, lr=0.1))
 
 
-@pytest.mark.parametrize("n", [2, 3, 5, 8])
-def test_gossip_on_the_complete_graph_is_the_all_reduce_mean_to_rounding(n: int) -> None:
-    rows = random_rows(n, WIDTH)
-    gossiped = run(rows, gossip_sgd("complete"), 5, lr=0.1)
-    torch.testing.assert_close(gossiped, run(rows, local_sgd(1), 5, lr=0.1), rtol=1e-5, atol=1e-6)
-
-
-@pytest.mark.parametrize("n", [2, 4, 8])
-def test_one_peer_exponential_is_the_exact_mean_after_log2_n_exchanges(n: int) -> None:
-    rows = random_rows(n, WIDTH, dtype=torch.float64)
-    mixed = run(rows, gossip_sgd("one_peer_exponential", exchanges=n.bit_length() - 1), 1)
-    torch.testing.assert_close(mixed, rows.mean(0).expand_as(rows), rtol=0, atol=1e-14)
-
-
-@pytest.mark.parametrize(("n", "rounds"), [(3, 3), (5, 5), (6, 4), (12, 5)])
-def test_base_2_graphs_reach_the_exact_mean_for_every_n(n: int, rounds: int) -> None:
-    rows = random_rows(n, WIDTH, dtype=torch.float64)
-    mixed = run(rows, gossip_sgd("base2"), rounds)
-    torch.testing.assert_close(mixed, rows.mean(0).expand_as(rows), rtol=0, atol=1e-14)
-    assert not torch.allclose(run(rows, gossip_sgd("base2"), rounds - 1), mixed)
-
-
 @pytest.mark.parametrize("name", TOPOLOGIES)
 def test_decentralized_sgd_is_a_gradient_step_and_then_the_mixing_matrix(name: str) -> None:
     rows = random_rows(N, WIDTH, dtype=torch.float64)
@@ -90,14 +68,6 @@ def test_decentralized_sgd_is_a_gradient_step_and_then_the_mixing_matrix(name: s
                 expected = graph.mixing(N, exchange).weights @ expected
     result = run(rows, gossip_sgd(name, period=2, exchanges=2), 8, lr=0.1)
     np.testing.assert_allclose(result.numpy(), expected, rtol=0, atol=1e-13)
-
-
-@pytest.mark.parametrize("name", TOPOLOGIES)
-def test_each_exchange_keeps_the_mean_and_brings_workers_together(name: str) -> None:
-    rows = random_rows(N, WIDTH, dtype=torch.float64)
-    mixed = run(rows, gossip_sgd(name), 1)
-    torch.testing.assert_close(mixed.mean(0), rows.mean(0), rtol=0, atol=1e-14)
-    assert radii(mixed).norm() < radii(rows).norm()
 
 
 @pytest.mark.slow

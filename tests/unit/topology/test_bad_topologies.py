@@ -51,15 +51,10 @@ def test_a_number_of_workers_that_does_not_fit_says_which_do(
 
 @pytest.mark.parametrize("n", [2.0, True, "2", None, np.array([1, 2])], ids=str)
 def test_a_number_of_workers_of_the_wrong_kind_is_refused(n: int) -> None:
+    Ring().mixing(2)  # the cache would take 2.0 for this
     for ask in (Ring().validate, Ring().mixing):
         with pytest.raises(TypeError, match=r"number of workers is .*; it must be an integer of"):
             ask(n)
-
-
-def test_a_cached_matrix_does_not_let_bad_arguments_through() -> None:
-    Ring().mixing(4, 0)
-    with pytest.raises(TypeError, match=r"number of workers is 4\.0"):
-        Ring().mixing(4.0)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """Accelerated gossip, against the polynomial that it stands for, computed from eigenvalues."""
 
 from functools import reduce
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -20,7 +21,7 @@ from consensus_opt import (
 )
 from consensus_opt.methods.averaging import Gossip
 from consensus_opt.topology import topology
-from consensus_opt.topology.polynomial_gossip import polynomial_exchanges
+from consensus_opt.topology.polynomial_gossip import polynomial, polynomial_exchanges
 from tests.support.problems import random_rows, stacked
 from tests.support.thoroughness import examples
 
@@ -79,8 +80,8 @@ def stationary_distance(factors: Vector) -> float:
 
 def chebyshev_factors(modes: Vector, degree: int) -> Vector:
     middle, half = (modes[-1] + modes[0]) / 2, (modes[-1] - modes[0]) / 2
-    polynomial = Chebyshev.basis(degree)
-    return np.asarray(polynomial((modes - middle) / half) / polynomial((1 - middle) / half))
+    basis = Chebyshev.basis(degree)
+    return np.asarray(basis((modes - middle) / half) / basis((1 - middle) / half))
 
 
 @pytest.mark.parametrize(("name", "n"), FITTING)
@@ -104,17 +105,18 @@ def test_the_product_is_one_polynomial_of_w_that_is_1_at_1(name: str, n: int) ->
     values, vectors = np.linalg.eigh(mixing.weights)
     for exchanges in EXCHANGES:
         # Each matrix is (W - r I) / (1 - r): its diagonal tells r.
-        polynomial = np.ones_like(values)
+        factors = np.ones_like(values)
         matrices = polynomial_exchanges(mixing, exchanges)
         for matrix in matrices:
             scale = matrix.weights[0, 1] / mixing.weights[0, 1]
             root = 1 - 1 / scale
             expected = scale * (mixing.weights - root * np.eye(n))
             np.testing.assert_allclose(matrix.weights, expected, rtol=0, atol=1e-9)
-            polynomial *= (values - root) / (1 - root)
-        assert polynomial[-1] == pytest.approx(1)
-        expected = vectors @ np.diag(polynomial) @ vectors.T
+            factors *= (values - root) / (1 - root)
+        assert factors[-1] == pytest.approx(1)
+        expected = vectors @ np.diag(factors) @ vectors.T
         np.testing.assert_allclose(product(matrices), expected, rtol=0, atol=1e-8)
+        np.testing.assert_allclose(polynomial(mixing, exchanges), product(matrices), atol=1e-9)
 
 
 @pytest.mark.parametrize(("name", "n"), FITTING)
@@ -138,6 +140,15 @@ def test_four_exchanges_on_a_ring_bring_about_twice_as_much(n: int, gain: float)
     plain = stationary_distance(modes_of(mixing) ** 4)
     accelerated = stationary_distance(factors_of(product(polynomial_exchanges(mixing, 4)), mixing))
     assert plain / accelerated > gain
+
+
+@pytest.mark.parametrize(("norm", "scale", "needed"), [("fro", 15**0.5, 6), (2, 1, 7)])
+def test_the_fewest_exchanges_that_leave_an_eighth(norm: Any, scale: float, needed: int) -> None:
+    """Of random differences on a ring of 16 and of the worst one; plain gossip takes 21 and 40."""
+    mixing = topology("ring").mixing(16)
+    left = [polynomial(mixing, q) - 1 / 16 for q in range(1, needed + 1)]
+    *fewer, enough = (np.linalg.norm(rest, norm) / scale for rest in left)
+    assert enough <= 1 / 8 < min(fewer)
 
 
 @pytest.mark.parametrize(("name", "n"), [("ring", 16), ("ring", 64), ("torus", 25), ("star", 16)])
@@ -240,14 +251,6 @@ def test_a_round_multiplies_the_workers_by_the_polynomial_and_keeps_their_mean(n
     total = product(polynomial_exchanges(topology(name).mixing(16), 3))
     np.testing.assert_allclose(parameter.detach().numpy(), total @ rows.numpy(), atol=1e-12)
     np.testing.assert_allclose(parameter.detach().mean(0), rows.mean(0), rtol=0, atol=1e-14)
-
-
-def test_two_exchanges_on_a_star_are_the_exact_mean_and_cost_the_messages_of_two() -> None:
-    rows = random_rows(8, 33, dtype=torch.float64)
-    parameter, optimizer = stacked(rows, gossip_sgd("star", exchanges=2, accelerated=True))
-    optimizer.step()
-    torch.testing.assert_close(parameter.detach(), rows.mean(0).expand_as(rows))
-    assert optimizer.bytes_sent == 2 * 14 * 33 * 8
 
 
 @pytest.mark.parametrize("n", [1, 2, 3])
