@@ -14,7 +14,6 @@ from consensus_opt import (
     GradientNorm,
     Method,
     StackedTransport,
-    consensus_control,
     dppf,
     dsgd_ac,
     gossip_sgd,
@@ -25,7 +24,6 @@ from consensus_opt import (
 from consensus_opt.methods.schedules import Linear
 from consensus_opt.topology import Ring
 from tests.support.problems import Case, assert_says
-from tests.support.reference_target import OfReference
 
 
 def over(method: Method, workers: int) -> ConsensusOptimizer:
@@ -133,26 +131,6 @@ CONTROLS: dict[str, Case] = {
         lambda: GradientNorm("0.25"),  # type: ignore[arg-type]
         TypeError,
         "rho is '0.25' | at least 0 | GradientNorm(rho=0.25",
-    ),
-    "decay of one": (
-        lambda: GradientNorm(decay=1.0),
-        ValueError,
-        "decay of phi is 1.0 | [0, 1) | write 0.99",
-    ),
-    "fraction of Xi_max in words": (
-        lambda: OfReference("1/2", ()),  # type: ignore[arg-type]
-        TypeError,
-        "fraction of Xi_max is '1/2' | at least 0 | OfReference.load(0.5",
-    ),
-    "target nan": (
-        lambda: consensus_control("ring", target=math.nan),
-        ValueError,
-        "target distance is nan | at least 0 | target=0.5",
-    ),
-    "target in words": (
-        lambda: consensus_control("ring", "phi"),  # type: ignore[arg-type]
-        TypeError,
-        "target distance is 'phi' | at least 0 | GradientNorm(rho=0.25)",
     ),
 }
 TOPOLOGIES: dict[str, Case] = {

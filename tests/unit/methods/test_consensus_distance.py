@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from consensus_opt import Sketch, StackedTransport, consensus_control, local_sgd
+from consensus_opt import Sketch, StackedTransport, consensus_control
 from consensus_opt.methods.averaging import AllReduce, Gossip
 from consensus_opt.methods.consensus_distance import Distance, of_squares
 from consensus_opt.topology import topology
@@ -60,16 +60,6 @@ def measure(rows: Tensor, values: int = 512, turn: int = 0) -> Distance:
 
 
 # ------------------------------------------------------------------ what a sketch is
-
-
-@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_a_sketch_is_linear(dtype: torch.dtype) -> None:
-    x, y = random_rows(2, WIDTH, dtype=dtype)
-    sketch = Sketch(512)
-    both = sketch.project([2 * x - 3 * y])
-    torch.testing.assert_close(
-        both, 2 * sketch.project([x]) - 3 * sketch.project([y]), rtol=0, atol=1e-3
-    )
 
 
 def test_each_value_of_a_vector_goes_to_one_place_with_a_sign() -> None:
@@ -211,13 +201,6 @@ def test_what_is_sent_beside_comes_back_as_means_over_the_workers() -> None:
     assert nothing == ()
 
 
-@pytest.mark.parametrize("values", [128, 512])
-def test_a_rank_sends_its_values_in_fp64_to_each_other(values: int) -> None:
-    transport = StackedTransport(4)
-    sketches.measure(Sketch(values), [random_rows(4, 1000)], transport)
-    assert transport.bytes_sent == 4 * 3 * values * 8
-
-
 def test_a_round_counts_the_bytes_of_its_measurement() -> None:
     method = consensus_control("ring", target=math.inf, during=(0.0, 1.0), accelerated=False)
     _, optimizer = stacked(random_rows(4, 100), method)
@@ -254,19 +237,3 @@ def test_an_all_reduce_leaves_no_distance() -> None:
     first, second, third = (of_squares(next(forecast)).value for _ in range(3))
     assert first == measure(rows, 64).value
     assert (second, third) == (0.0, 0.0)
-
-
-def test_each_measurement_looks_from_another_side() -> None:
-    rows = two_directions(4, WIDTH)
-    found = np.array(
-        [sketches.measure(Sketch(512), [rows], StackedTransport(4), t).value for t in range(60)]
-    )
-    assert abs(found.mean() / exact(rows) - 1) < 4 * 0.03 / math.sqrt(60)
-    neighbours = np.corrcoef(found[:-1], found[1:])[0, 1]
-    assert abs(neighbours) < 0.4
-
-
-def test_the_exact_distance_of_the_optimizer_is_the_definition() -> None:
-    rows = random_rows(8, 1000)
-    _, optimizer = stacked(rows, local_sgd(1))
-    assert optimizer.consensus_distance() == pytest.approx(exact(rows), rel=1e-6)

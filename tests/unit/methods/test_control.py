@@ -12,9 +12,9 @@ from consensus_opt import KeepBelow, RoundRecord, consensus_control, gossip_sgd,
 from consensus_opt.methods.consensus_distance import of_squares
 from consensus_opt.methods.control import Forecast, Outcome
 from consensus_opt.topology import topology
-from tests.support.control_oracle import Oracle
-from tests.support.control_runs import ALWAYS, N, run
-from tests.support.problems import same, stacked
+from consensus_opt.topology.polynomial_gossip import polynomial
+from tests.support.control_runs import ALWAYS, WIDTH, N, run
+from tests.support.problems import random_rows, same, stacked
 
 
 def exact(rows: Tensor) -> float:
@@ -112,16 +112,22 @@ def test_what_is_no_number_is_not_exchanged_for() -> None:
 
 
 def test_no_more_exchanges_are_made_than_the_exact_distance_needs_by_much() -> None:
-    """The oracle of the benchmark, on the trajectory that the control took."""
-    ring = topology("ring")
-    oracle = Oracle(ring.mixing(N, 0), max_exchanges=16, accelerated=True)
-    control = consensus_control("ring", 0.4, during=ALWAYS)
-    run(control, 100, oracle=oracle)
-    made, needed = (sum(getattr(j, name) for j in oracle.judged) for name in ("made", "needed"))
-    assert len(oracle.judged) == 100
+    ring, records = topology("ring").mixing(N), list[RoundRecord]()
+    method = consensus_control("ring", 0.4, during=ALWAYS)
+    x, optimizer = stacked(
+        random_rows(1, WIDTH).repeat(N, 1), method, 0.1, telemetry=records.append
+    )
+    needed = held = 0
+    for step in range(100):
+        x.grad = x.detach() - random_rows(N, WIDTH, seed=9) + random_rows(N, WIDTH, seed=100 + step)
+        before = (x.detach() - 0.1 * x.grad).double()
+        reached = (exact(torch.tensor(polynomial(ring, q)) @ before) for q in range(1, 17))
+        needed += next(q for q, distance in enumerate(reached, 1) if distance <= 0.4)
+        optimizer.step()
+        held += exact(x.detach()) <= 0.4
     assert needed > 200
-    assert made <= 1.2 * needed
-    assert sum(judged.held for judged in oracle.judged) >= 99
+    assert sum(record.exchanges for record in records) <= 1.2 * needed
+    assert held >= 99
 
 
 def test_outside_of_its_part_of_training_a_round_makes_one_exchange_and_measures_nothing() -> None:

@@ -8,7 +8,6 @@ import pytest
 from consensus_opt import GradientNorm, KeepBelow, consensus_control
 from tests.support.control_runs import ALWAYS
 from tests.support.problems import random_rows, stacked
-from tests.support.reference_target import OfReference
 
 
 def test_a_control_of_a_part_of_training_asks_for_its_length_in_the_first_step() -> None:
@@ -42,8 +41,6 @@ def test_negative_targets_are_refused(value: float) -> None:
         consensus_control("ring", value)
     with pytest.raises(ValueError, match=r"rho is .* at least 0; write"):
         GradientNorm(value)
-    with pytest.raises(ValueError, match=r"fraction of Xi_max is .* at least 0; write"):
-        OfReference(value, ())
 
 
 @pytest.mark.parametrize("decay", [-0.1, 1.0, math.nan])

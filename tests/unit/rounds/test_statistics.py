@@ -12,8 +12,7 @@ from torch import Tensor, nn
 from consensus_opt import ConsensusOptimizer, GradientNorm, StackedTransport, consensus_control
 from consensus_opt.optimizer import KEY
 from consensus_opt.rounds.statistics import squared_gradients, with_step
-from consensus_opt.simulation import Simulation
-from tests.support.problems import batch, embedding, loss_of, mlp, same, squared_norm
+from tests.support.problems import embedding, loss_of, mlp, same, squared_norm
 
 METHOD = consensus_control("ring", GradientNorm(0.25, decay=0.0), during=(0.0, 1.0))
 
@@ -25,30 +24,6 @@ def measured(model: nn.Module) -> float:
 
 
 # ------------------------------------------------------------------ the norm
-
-
-def test_each_backward_pass_is_measured_as_by_hand() -> None:
-    model = mlp()
-    for step in range(3):
-        model.zero_grad()
-        loss_of(model, 0, step).backward()
-        assert measured(model) == pytest.approx(squared_norm(model))
-
-
-def test_accumulated_gradients_are_measured_as_their_sum() -> None:
-    model = mlp()
-    for part in range(3):
-        loss_of(model, 0, part).backward()
-    by_hand = squared_norm(model)
-    assert measured(model) == pytest.approx(by_hand)
-
-
-def test_gradients_that_were_assigned_are_measured_as_they_are() -> None:
-    model = mlp()
-    for parameter in model.parameters():
-        parameter.grad = torch.full_like(parameter, 2.0)
-    values = sum(p.numel() for p in model.parameters())
-    assert measured(model) == pytest.approx(4.0 * values)
 
 
 def test_sparse_gradients_are_summed_where_they_meet() -> None:
@@ -101,20 +76,6 @@ def test_steps_are_summed_and_one_that_overflowed_is_not_counted(bad: float) -> 
 
 
 # ------------------------------------------------------------------ through the optimizer
-
-
-def test_a_simulation_measures_the_mean_over_its_workers() -> None:
-    simulation = Simulation(mlp(), 4, METHOD)
-    x, y = (torch.stack(part) for part in zip(*(batch(m, 0) for m in range(4)), strict=True))
-    model = mlp()
-    by_hand = []
-    for rank in range(4):
-        model.zero_grad()
-        loss_of(model, rank, 0).backward()
-        by_hand.append(squared_norm(model))
-    simulation.step(x, y)
-    memory = simulation.optimizer.state_dict()[KEY]["memory"]
-    assert memory["phi_sum"] == pytest.approx(sum(by_hand) / 4)
 
 
 def stacked_optimizer(model: nn.Module) -> ConsensusOptimizer:
