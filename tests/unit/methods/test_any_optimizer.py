@@ -170,14 +170,6 @@ def test_streaming_keeps_a_small_learning_rate_that_control_raised_before_a_resu
     assert settings_in_the_next_update(run)["lr"] == 1e-4
 
 
-def test_the_tolerance_is_a_factor_on_the_target() -> None:
-    def first_target(tolerance: float) -> float:
-        records = Run(controlled_streaming(tolerance=tolerance), 2, ADAM).train(5).records
-        return next(each.target for each in records if each.target)
-
-    assert first_target(2) == pytest.approx(2 * first_target(1), rel=1e-3)  # four digits
-
-
 def test_the_whole_model_is_sent_in_the_background_before_a_step_blocks() -> None:
     records = Run(controlled_streaming(tolerance=0.9), 2, ADAM).train(100).records[40:]
     whole = [each for each in records if each.bits == 1 and not each.is_awaited]

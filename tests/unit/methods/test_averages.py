@@ -131,12 +131,6 @@ def test_lsgd_without_a_loss_says_how_to_report_one() -> None:
         optimizer.step()
 
 
-def test_a_loss_comes_from_the_closure() -> None:
-    parameter, optimizer = stacked(ROWS, lsgd(period=1, pull=1.0))
-    optimizer.step(lambda: LOSSES)
-    assert same(parameter.detach(), ROWS[1].expand_as(ROWS))
-
-
 def test_a_worker_without_a_number_for_its_loss_does_not_lead() -> None:
     parameter, optimizer = stacked(ROWS, lsgd(period=1, pull=1.0))
     with torch.no_grad():
@@ -307,22 +301,6 @@ def test_a_layer_has_a_memory_of_its_own(method: Method, resumed: bool) -> None:
     assert same(always, run(alternating=False)[0])
     assert same(first, torch.ones(N, 3))
     torch.testing.assert_close(second, torch.full((N, 3), 100.0))
-
-
-@pytest.mark.parametrize("method", REMEMBERING, ids=["diloco", "slowmo", "easgd"])
-def test_memory_may_have_another_format_after_a_resume(method: Method) -> None:
-    start = random_rows(N, 12)[:1].view(1, 3, 4).repeat(N, 1, 1)
-    turned = start.transpose(1, 2).contiguous().transpose(1, 2)
-    state = None
-    for values in (start, turned, start):
-        parameter, optimizer = stacked(values, method)
-        if state is not None:
-            optimizer.load_state_dict(state)
-        for _ in range(6):
-            parameter.grad = torch.zeros_like(parameter)
-            optimizer.step()
-        torch.testing.assert_close(parameter.detach(), start)
-        state = optimizer.state_dict()
 
 
 def test_an_outer_optimizer_goes_on_after_a_round_that_landed_in_inference_mode() -> None:

@@ -70,17 +70,18 @@ METHODS = [
 
 
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
-def test_a_method_is_rebuilt_from_its_description(method: co.Method) -> None:
+def test_a_method_is_rebuilt_from_a_description_that_names_no_module(method: co.Method) -> None:
     rebuilt = rebuild(describe(method))
     assert are_same(rebuilt, method)
     assert rebuilt == method or repr(rebuilt) == repr(method)  # a partial equals only itself
-
-
-@pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
-def test_a_description_names_no_module_of_the_package(method: co.Method) -> None:
     for text in describe(method), as_call(method):
         assert "consensus_opt" not in text
         assert are_same(read_method(text, "it"), method)
+
+
+@pytest.mark.parametrize("name", sorted(RECIPES.keys() - {"auto"}))
+def test_a_method_is_called_by_its_recipe(name: str) -> None:
+    assert with_needed_arguments(name).name == name
 
 
 def in_format_16(value: Any) -> Any:

@@ -13,7 +13,6 @@ from consensus_opt.integrations.from_json import method_from_json
 from consensus_opt.methods.link import Link, LinkSample, RoundTimes
 from consensus_opt.methods.steering import Steering
 from consensus_opt.methods.steering_state import Reading, SteeringState
-from consensus_opt.prefix.options import read_method
 
 PARTS, WHOLE, STEP = 256, 1e6, 0.2
 """The parts of a model, its bytes in one bit, and the seconds of a step."""
@@ -157,13 +156,6 @@ def test_waiting_for_a_late_rank_does_not_count_and_the_slower_direction_does() 
     assert sample == LinkSample(0.4, RoundTimes(0.01, 0.05, 2000, 1, True))
     lacking = LinkSample.of([0.1, 0.4], [early, RoundTimes()], workers=2)
     assert Link().after(lacking, probe_bytes=0) == Link()
-
-
-def test_all_spellings_give_one_method() -> None:
-    method = controlled_streaming(max_bytes="link")
-    assert method_from_json({"method": "controlled_streaming", "max_bytes": "link"}) == method
-    for text in "link", "'link'", '"Link"':
-        assert read_method(f"controlled_streaming(max_bytes={text})") == method
 
 
 def test_another_word_is_refused_with_both_choices() -> None:

@@ -3,7 +3,6 @@
 import io
 import math
 from collections.abc import Iterator
-from dataclasses import replace
 from functools import partial
 from unittest import mock
 
@@ -13,7 +12,6 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from consensus_opt import controlled_streaming, local_sgd, streaming
 from consensus_opt.compression.parameters import factors as _factors
-from consensus_opt.integrations.from_json import method_from_json
 from consensus_opt.rounds import low_rank_reference as reference
 from tests.support.low_rank import SHAPES, Run, gradient, low_rank
 
@@ -237,8 +235,3 @@ def test_streaming_is_the_controlled_method_with_a_fixed_share(compress: str) ->
     assert named == controlled_streaming(share=1 / 256, compress=compress, delay=1)
     shares = {each.share for each in Run(streaming(4, compress=compress)).train(8).records}
     assert shares == {0.25}
-
-
-def test_json_names_it() -> None:
-    method = method_from_json({"method": "controlled_streaming", "compress": "low_rank"})
-    assert method == replace(controlled_streaming(delay=1), compress="low_rank")

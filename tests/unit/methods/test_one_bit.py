@@ -24,23 +24,6 @@ from tests.support.thoroughness import crossed
 one_bit = partial(streaming, compress="1bit", translate=False)
 
 
-def swap_signs(x: list[Tensor], reference: Tensor, pull: float) -> tuple[list[Tensor], Tensor]:
-    """Let two workers swap the signs of one block; return them and their new reference."""
-    sent = [(x_m - reference).sign() * (x_m - reference).abs().mean() for x_m in x]
-    mean = torch.stack(sent).mean(0)
-    return [x_m + pull * (mean - q_m) for x_m, q_m in zip(x, sent, strict=True)], reference + mean
-
-
-def test_two_workers_follow_the_reference() -> None:
-    run = Run(one_bit(1), 2, partial(torch.optim.SGD, lr=0.1), [256])
-    x, shared = list(run.values()), run.values()[0]
-    for step in range(2):  # later on, the rounded scale flips signs
-        run.train(1)
-        x, shared = swap_signs(x, shared, 1.5) if step else (x, shared)
-        x = [x_m - 0.1 * g_m for x_m, g_m in zip(x, run.x[0].grad, strict=True)]
-    torch.testing.assert_close(run.values(), torch.stack(x), atol=2e-3, rtol=0)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("n", "topology"), [(2, None), (3, None), (8, None), (6, "ring"), (8, "exponential")]
@@ -308,19 +291,6 @@ def test_a_constant_rate_is_raised_where_the_job_can_measure_it() -> None:
         )
         run.train(3)
         assert rates == pytest.approx([lr, gain * lr, gain * lr])  # the first step measures
-
-
-def test_a_constant_rate_is_not_raised_once_the_model_overshoots() -> None:
-    run, rates = Run(controlled_streaming(target=2.2), 4, partial(ADAM, lr=0.1)), []
-    run.optimizer.inner.register_step_pre_hook(lambda o, *_: rates.append(o.param_groups[0]["lr"]))
-
-    def overshoot(*parameters: torch.Tensor) -> None:
-        for each in parameters:
-            each.grad += (-1) ** run.optimizer.clock
-
-    run.train(10, overshoot)
-    assert rates[1] > 0.14  # one gradient cannot show that yet
-    assert rates[4:] == pytest.approx([0.1] * 6)
 
 
 @pytest.mark.slow

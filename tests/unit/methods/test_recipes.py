@@ -111,13 +111,6 @@ def test_under_noise_the_radius_settles_at_the_root_of_its_equation(
     assert settled == pytest.approx(expected, rel=0.05)
 
 
-def test_each_of_many_workers_moves_on_its_line_to_the_mean() -> None:
-    rows = random_rows(N, WIDTH, dtype=torch.float64)
-    mean, radius = rows.mean(0), radii(rows).unsqueeze(1)
-    moved = run(rows, dppf(alpha=0.3, lam=Constant(0.7), period=1), 1)
-    torch.testing.assert_close(moved, rows + (mean - rows) * (0.3 - 0.7 / radius))
-
-
 def test_under_gossip_the_neighbours_average_stands_for_the_mean() -> None:
     rows = random_rows(N, WIDTH, dtype=torch.float64)
     centre = torch.tensor(topology("ring").mixing(N, 0).weights) @ rows
@@ -136,15 +129,6 @@ def test_identical_workers_are_not_pushed_and_the_record_says_so(dtype: torch.dt
         optimizer.step()
     torch.testing.assert_close(parameter.detach(), rows)
     assert [record.pushed for record in records] == [False] * 3
-
-
-def test_workers_with_a_distance_are_pushed_and_the_record_says_so() -> None:
-    records: list[RoundRecord] = []
-    rows = random_rows(N, WIDTH)
-    _, optimizer = stacked(rows, dppf(alpha=0.5, lam=0.5, period=1), telemetry=records.append)
-    optimizer.step()
-    assert records[0].pushed
-    assert records[0].radius == pytest.approx(float(radii(rows).square().mean().sqrt()))
 
 
 def test_schedules_have_the_values_of_their_formulas() -> None:

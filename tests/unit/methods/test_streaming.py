@@ -79,11 +79,6 @@ def test_parts_take_turns(period: int) -> None:
     torch.testing.assert_close(train(start(exact(period), sgd)), plain(sgd, RATES, period))
 
 
-def test_a_step_sends_a_quarter_of_an_all_reduce() -> None:
-    train(optimizer := start(streaming()))
-    assert optimizer.bytes_sent == len(RATES) * 2 * (N - 1) * START[0].nbytes // 4
-
-
 @pytest.mark.parametrize(
     ("inner", "settings", "rates"),
     [

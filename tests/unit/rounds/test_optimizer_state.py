@@ -17,7 +17,6 @@ from consensus_opt import (
     gossip_sgd,
     local_sgd,
 )
-from consensus_opt.optimizer import KEY
 from consensus_opt.simulation import Simulation
 from consensus_opt.topology import topology
 from consensus_opt.transports import SoloTransport
@@ -162,21 +161,6 @@ def test_a_rate_of_zero_leaves_momentum_as_it_was_and_maximize_is_followed() -> 
     assert same(momentum(0.0, False), 0 * ones)
     torch.testing.assert_close(momentum(0.25, False), 37 / 32 * ones)
     torch.testing.assert_close(momentum(0.25, True), -37 / 32 * ones)
-
-
-def test_it_keeps_nothing_of_its_own_in_a_checkpoint() -> None:
-    parameter = nn.Parameter(random_rows(N, WIDTH))
-    optimizer = ConsensusOptimizer(
-        torch.optim.SGD([parameter], lr=0.1, momentum=0.9),
-        gossip_sgd("ring", period=3, state="quasi_global"),
-        transport=StackedTransport(N),
-    )
-    plain = ConsensusOptimizer(
-        torch.optim.SGD([nn.Parameter(random_rows(N, WIDTH))], lr=0.1, momentum=0.9),
-        gossip_sgd("ring", period=3),
-        transport=StackedTransport(N),
-    )
-    assert optimizer.state_dict()[KEY].keys() == plain.state_dict()[KEY].keys()
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """Pushes that do other than a user would expect are told of once, with what to write."""
 
 import warnings
+from itertools import product
 from typing import Any
 
 import pytest
@@ -34,10 +35,15 @@ def test_a_radius_that_is_large_for_the_network_is_told_once(topology: str | Non
 
 
 @pytest.mark.parametrize(
-    "method", [dppf(alpha=0.1, lam=0.32), dppf(), dppf(radius=50.0), local_sgd(4)], ids=str
+    ("method", "total_steps"),
+    [
+        *product([dppf(alpha=0.1, lam=0.32), dppf(), dppf(radius=50.0), local_sgd(4)], [12]),
+        *product([dppf(), dppf(alpha=0.1, lam=Constant(0.1)), dsgd_ac("ring", 0.1)], [None]),
+    ],
+    ids=str,
 )
-def test_other_radii_are_not_told_of(method: Method) -> None:
-    assert told(method, total_steps=12) == []
+def test_other_radii_and_schedules_are_not_told_of(method: Method, total_steps: int | None) -> None:
+    assert told(method, total_steps) == []
 
 
 @pytest.mark.parametrize(
@@ -50,15 +56,6 @@ def test_a_schedule_that_stays_constant_without_total_steps_is_told_once(method:
     assert "changes over training, and the number of steps is not known: it stays at" in text
     assert "total_steps=10000" in text
     assert told(method, total_steps=12) == []
-
-
-@pytest.mark.parametrize(
-    "method",
-    [dppf(), dppf(alpha=0.1, lam=Constant(0.1)), dsgd_ac("ring", lr_reference=0.1)],
-    ids=str,
-)
-def test_schedules_that_need_no_total_steps_are_not_told_of(method: Method) -> None:
-    assert told(method) == []
 
 
 @pytest.mark.parametrize("rate", [1.0, 0.999])

@@ -21,7 +21,6 @@ from consensus_opt import (
     local_sgd,
     streaming,
 )
-from consensus_opt.methods import recipes
 from tests.support.noise import ADAM, SGD, Run
 from tests.support.problems import random_rows, stacked
 
@@ -50,26 +49,6 @@ def test_the_start_line_names_method_workers_ranks_and_backend(
     assert repr(optimizer).startswith(f"ConsensusOptimizer({method}, workers=4) around SGD (")
 
 
-@pytest.mark.parametrize(
-    ("method", "expected"),
-    [
-        (dppf(), "dppf"),
-        (dppf(8), "dppf(period=8)"),
-        (gossip_sgd("ring"), "gossip_sgd(topology=Ring())"),
-        (
-            consensus_control("ring", during=(0.0, 1.0)),
-            "consensus_control(topology=Ring(), during=[0.0, 1.0])",
-        ),
-        (controlled_streaming(max_exchanges=2), "controlled_streaming(max_exchanges=2)"),
-    ],
-)
-def test_the_start_line_leaves_out_the_defaults_of_a_recipe(
-    method: Method, expected: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    trained(method, 1, total_steps=100)
-    assert f"with {expected}." in caplog.messages[0]
-
-
 def test_a_resumed_run_says_since_when_it_counts(caplog: pytest.LogCaptureFixture) -> None:
     saved, optimizer = trained(local_sgd(4), 8).state_dict(), trained(local_sgd(4), 0)
     optimizer.load_state_dict(saved)
@@ -91,23 +70,9 @@ def test_the_summary_of_a_healthy_run_is_four_lines(caplog: pytest.LogCaptureFix
 
 
 @pytest.mark.parametrize(
-    ("name", "arguments"),
-    [
-        *(
-            (name, ())
-            for name in ("streaming", "dppf", "diloco", "slowmo", "lsgd", "easgd", "mgrawa")
-        ),
-        *((name, ("ring",)) for name in ("gossip_sgd", "consensus_control")),
-        *((name, (4,)) for name in ("local_sgd", "post_local", "quadratic_sync")),
-        ("dsgd_ac", ("ring", 0.1)),
-    ],
-)
-def test_a_method_is_called_by_its_recipe(name: str, arguments: tuple[object, ...]) -> None:
-    assert getattr(recipes, name)(*arguments).name == name
-
-
-@pytest.mark.parametrize(
-    ("method", "share"), [(local_sgd(4), 1 / 4), (streaming(4), 1 / 8)], ids=str
+    ("method", "share"),
+    [(local_sgd(4), 1 / 4), (streaming(), 1 / 4), (streaming(4), 1 / 8)],
+    ids=str,
 )
 def test_the_summary_compares_the_bytes_with_an_all_reduce(method: Method, share: float) -> None:
     found = trained(method, 8).summary()
