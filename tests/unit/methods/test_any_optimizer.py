@@ -213,8 +213,3 @@ def test_sparse_gradients_count_as_the_all_gather_that_ddp_makes() -> None:
 
     run = Run(controlled_streaming(), 4, partial(optim.SGD, lr=0.01), [4000]).train(2, sparse)
     assert run.optimizer.summary()["ddp_bytes"] == 2 * 3 * 4 * 10 * (4 + 2 * 8)
-
-
-def test_tolerance_belongs_to_the_default_target() -> None:
-    with pytest.raises(ValueError, match=r"tolerance is 2.*target=.*tolerance=2\) alone"):
-        controlled_streaming(target=3, tolerance=2)

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable
+from dataclasses import replace
 
 import networkx as nx
 import pytest
@@ -13,16 +14,21 @@ from consensus_opt import (
     Force,
     GradientNorm,
     Method,
+    Parts,
     StackedTransport,
+    controlled_streaming,
     dppf,
     dsgd_ac,
     gossip_sgd,
     local_sgd,
     post_local,
     quadratic_sync,
+    streaming,
 )
 from consensus_opt.methods.schedules import Linear
 from consensus_opt.topology import Ring
+from tests.support.low_rank import low_rank
+from tests.support.noise import Run
 from tests.support.problems import Case, assert_says
 
 
@@ -161,3 +167,55 @@ def test_a_strength_that_is_no_number_is_named(make: Callable[..., object], name
     with pytest.raises(TypeError, match=f"^{name} is 'wide'; .*; write {name}=0.5$"):
         make(**{name: "wide"})
     make(**{name: 0.5})
+
+
+@pytest.mark.parametrize(
+    ("make", "message"),
+    [
+        (lambda: Run(streaming(topology="ring", pull=1.5)), r"multiplied by 1.00.*pull=1.0"),
+        (lambda: streaming(compress="1bit", topology="ring", pull=1.2), r"pull is 1.2.*pull=0.75"),
+        (lambda: Run(controlled_streaming(topology="one_peer_exponential")), "a fixed graph"),
+        (lambda: local_sgd(4, compress="1bit"), r"only streamed.*controlled_streaming\(\)"),
+        (lambda: streaming(delay=2), r"compress is 'fp16'.*compress='1bit'"),
+        (lambda: controlled_streaming(delay=9), r"delay is 9.*8.*delay=2"),
+        (lambda: controlled_streaming(target=0), r"target.*target=2"),
+        (lambda: controlled_streaming(share=8), r"share is 8.*max_exchanges=8"),
+        (lambda: controlled_streaming(wait=True), r"share=1, wait=True"),
+        (lambda: Run(controlled_streaming(max_bytes=9)).train(1), r"max_bytes is 9.*=\d+ or more"),
+        (
+            lambda: controlled_streaming(target=3, tolerance=2),
+            r"tolerance is 2.*target=.*tolerance=2\) alone",
+        ),
+        (
+            lambda: controlled_streaming(compress="fp16"),
+            "compress is 'fp16'; under control it must be '1bit' or",
+        ),
+        (lambda: low_rank(topology="ring"), r"topology Ring.*write compress='1bit'"),
+        (
+            lambda: local_sgd(4, compress="low_rank"),
+            r"write controlled_streaming\(compress='low_rank'\)",
+        ),
+        (lambda: controlled_streaming(round_trip=0), "round_trip is 0"),
+        (
+            lambda: controlled_streaming(round_trip=4, topology="ring"),
+            "round_trip is 4.*without a topology",
+        ),
+        (lambda: controlled_streaming(round_trip=4, share=2), "write a share of at most 1"),
+        (
+            lambda: next(Run(low_rank(round_trip=4)).optimizer.steps(10, by_time=True)),
+            "with round_trip a round is in flight in every step",
+        ),
+        (lambda: streaming(0), r"period.*0.*streaming\(period=4\)"),
+        (lambda: streaming(10**9), r"period is 1000000000.*at most 65536.*local_sgd"),
+        (lambda: streaming(pull=2), r"pull is 2.*below 2.*pull=1.5"),
+        (
+            lambda: replace(dppf(overlap=True), parts=Parts()),
+            r"parts is.*a round in every step.*stream=True",
+        ),
+        (lambda: dppf(pull=0.5, alpha=0.2), r"pull=0\.5 and alpha=0\.2.*leave one out"),
+        (lambda: dppf(radius=99, lam=0.5), r"radius=99 and lam=0\.5.*leave one out"),
+    ],
+)
+def test_what_cannot_work_says_what_to_write(make: Callable[[], object], message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        make()

@@ -97,10 +97,3 @@ def test_a_radius_warns_beyond_a_third_of_the_norm_and_at_once_if_it_will_exceed
     while optimizer.clock < 100 and not (found := [w for w in recwarn if "radius" in str(w)]):
         optimizer.step()
     assert optimizer.clock in steps if steps else not found
-
-
-def test_two_arguments_for_one_force_are_refused() -> None:
-    with pytest.raises(ValueError, match=r"pull=0\.5 and alpha=0\.2.*leave one out"):
-        dppf(pull=0.5, alpha=0.2)
-    with pytest.raises(ValueError, match=r"radius=99 and lam=0\.5.*leave one out"):
-        dppf(radius=99, lam=0.5)

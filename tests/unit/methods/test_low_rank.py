@@ -220,15 +220,6 @@ def test_parameters_may_get_new_memory_in_every_step() -> None:
     assert torch.equal(moving.values(), staying.values())
 
 
-def test_it_is_refused_with_advice_where_it_cannot_work() -> None:
-    with pytest.raises(ValueError, match=r"topology Ring.*write compress='1bit'"):
-        low_rank(topology="ring")
-    with pytest.raises(ValueError, match=r"write controlled_streaming\(compress='low_rank'\)"):
-        local_sgd(4, compress="low_rank")
-    with pytest.raises(ValueError, match="compress is 'fp16'; under control it must be '1bit' or"):
-        controlled_streaming(compress="fp16")
-
-
 @pytest.mark.parametrize("compress", ["1bit", "low_rank"])
 def test_streaming_is_the_controlled_method_with_a_fixed_share(compress: str) -> None:
     named = streaming(256, compress=compress)

@@ -1,7 +1,6 @@
 """Streaming in one bit a value, against plain loops and against what signs do badly."""
 
 import io
-from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -327,23 +326,3 @@ def test_streamed_dppf_keeps_the_radius(options: dict[str, Any]) -> None:
     streamed, usual = (each.train(200).distance() for each in runs)
     assert streamed == pytest.approx(usual, rel=0.15)
     assert runs[0].records[-1].pushed
-
-
-@pytest.mark.parametrize(
-    ("make", "message"),
-    [
-        (lambda: Run(streaming(topology="ring", pull=1.5)), r"multiplied by 1.00.*pull=1.0"),
-        (lambda: one_bit(topology="ring", pull=1.2), r"pull is 1.2.*pull=0.75"),
-        (lambda: Run(controlled_streaming(topology="one_peer_exponential")), "a fixed graph"),
-        (lambda: local_sgd(4, compress="1bit"), r"only streamed.*controlled_streaming\(\)"),
-        (lambda: streaming(delay=2), r"compress is 'fp16'.*compress='1bit'"),
-        (lambda: controlled_streaming(delay=9), r"delay is 9.*8.*delay=2"),
-        (lambda: controlled_streaming(target=0), r"target.*target=2"),
-        (lambda: controlled_streaming(share=8), r"share is 8.*max_exchanges=8"),
-        (lambda: controlled_streaming(wait=True), r"share=1, wait=True"),
-        (lambda: Run(controlled_streaming(max_bytes=9)).train(1), r"max_bytes is 9.*=\d+ or more"),
-    ],
-)
-def test_bad_arguments_say_what_to_write(make: Callable[[], object], message: str) -> None:
-    with pytest.raises(ValueError, match=message):
-        make()

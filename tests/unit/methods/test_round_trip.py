@@ -66,14 +66,3 @@ def test_a_write_survives_the_round_and_reaches_the_common_model_in_time(written
 def test_long_rounds_hold_the_workers_together() -> None:
     run, alone = (Run(each, 3).train(160) for each in (low_rank(round_trip=4), local_sgd(399)))
     assert run.distance() < 0.4 * alone.distance()
-
-
-def test_what_needs_short_rounds_is_refused() -> None:
-    with pytest.raises(ValueError, match="round_trip is 0"):
-        controlled_streaming(round_trip=0)
-    with pytest.raises(ValueError, match=r"round_trip is 4.*without a topology"):
-        controlled_streaming(round_trip=4, topology="ring")
-    with pytest.raises(ValueError, match="write a share of at most 1"):
-        controlled_streaming(round_trip=4, share=2)
-    with pytest.raises(ValueError, match="with round_trip a round is in flight in every step"):
-        next(Run(low_rank(round_trip=4)).optimizer.steps(10, by_time=True))

@@ -3,7 +3,6 @@
 import copy
 import pickle
 from collections.abc import Iterator
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -12,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import SGD, Adam, AdamW
 
-from consensus_opt import ConsensusOptimizer, Method, Parts, StackedTransport, dppf, streaming
+from consensus_opt import ConsensusOptimizer, Method, StackedTransport, streaming
 from tests.support.as_named import as_named
 from tests.support.problems import random_rows, same
 from tests.support.thoroughness import crossed
@@ -199,15 +198,6 @@ def test_a_layer_that_is_frozen_later_comes_together_and_then_stays() -> None:
         seen.append(frozen.clone())
     assert frozen.std(0).norm() < 0.05 * seen[0].std(0).norm()
     assert all(same(each, frozen.data) for each in seen[16:])
-
-
-def test_bad_arguments_say_what_to_write() -> None:
-    with pytest.raises(ValueError, match=r"period.*0.*streaming\(period=4\)"):
-        streaming(0)
-    with pytest.raises(ValueError, match=r"pull is 2.*below 2.*pull=1.5"):
-        streaming(pull=2)
-    with pytest.raises(ValueError, match=r"parts is.*a round in every step.*stream=True"):
-        replace(dppf(overlap=True), parts=Parts())
 
 
 @pytest.mark.slow

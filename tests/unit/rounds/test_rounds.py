@@ -76,11 +76,6 @@ def test_streaming_is_that_of_the_reference(parts: int) -> None:
     torch.testing.assert_close(found, torch.stack(expected))
 
 
-def test_more_parts_than_the_limit_are_refused_at_once() -> None:
-    with pytest.raises(ValueError, match=r"period is 1000000000.*at most 65536.*local_sgd"):
-        streaming(period=10**9)
-
-
 @dataclass(frozen=True)
 class Ahead(AllReduce):
     """The mean, and half of its change since the last round."""
