@@ -23,7 +23,7 @@ from consensus_opt import (
 from consensus_opt.methods.control import Measure, Outcome
 from tests.support.control_runs import ALWAYS
 from tests.support.harness import run_ranks
-from tests.support.problems import loss_of, mlp
+from tests.support.problems import batch, loss_of, mlp
 from tests.support.shared_jobs import selected
 
 
@@ -128,18 +128,10 @@ def train_stacked(name: str, n: int) -> tuple[Tensor, list[RoundRecord]]:
                 key: piece.view(shape)
                 for (key, shape, _), piece in zip(shapes, pieces, strict=True)
             }
-            loss_of(_WithWeights(model, weights), rank, step).backward()
+            x, y = batch(rank, step)
+            nn.functional.cross_entropy(functional_call(model, weights, x), y).backward()
         optimizer.step()
     return flat.detach(), records
-
-
-class _WithWeights(nn.Module):
-    def __init__(self, model: nn.Module, weights: dict[str, Tensor]) -> None:
-        super().__init__()
-        self.model, self.weights = model, weights
-
-    def forward(self, x: Tensor) -> Tensor:
-        return functional_call(self.model, self.weights, (x,))
 
 
 @pytest.fixture(scope="module")

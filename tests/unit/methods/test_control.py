@@ -61,7 +61,7 @@ def test_equal_workers_meet_a_target_of_zero_with_one_exchange() -> None:
 def test_a_target_out_of_reach_is_left_after_the_most_exchanges_and_training_goes_on() -> None:
     method = consensus_control("ring", 1e-4, during=ALWAYS, max_exchanges=3, accelerated=False)
     rows, records = run(method, 12)
-    assert [r.exchanges for r in records] == [3] * 12
+    assert [(r.exchanges, r.limit) for r in records] == [(3, "max_exchanges=3")] * 12
     assert all(r.distance is not None and r.distance > 1e-4 == r.target for r in records)
     assert same(rows, run(gossip_sgd("ring", exchanges=3), 12)[0])
 
