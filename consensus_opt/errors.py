@@ -22,16 +22,12 @@ class _RanksError(RuntimeError):
         self.ranks = ranks
 
 
-class RankMismatchError(RuntimeError):
+class RankMismatchError(_RanksError):
     """Ranks have different parameters, methods or clocks, or are in different calls.
 
     Attributes:
         ranks: The workers that differ from the majority, as far as they are known.
     """
-
-    def __init__(self, *args: object, ranks: tuple[int, ...] = ()) -> None:
-        super().__init__(*args)
-        self.ranks = ranks
 
 
 class PeerError(_RanksError):

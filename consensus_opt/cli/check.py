@@ -11,7 +11,7 @@ from consensus_opt.backends import launch_order
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.stores import machine
 from consensus_opt.cli import tcp
-from consensus_opt.cli.link import PAUSE, Link, measure
+from consensus_opt.cli.link import Link, measure
 from consensus_opt.transports.raise_on_all_ranks import gather_json, gather_numbers
 from consensus_opt.verify.job import software
 from consensus_opt.verify.meeting import Rendezvous, find_launch
@@ -76,7 +76,7 @@ class Findings(NamedTuple):
                 yield f"if you use replica_size: {fault}."
 
 
-def examine(engine: str, timeout: float, pause: float = PAUSE) -> Findings | None:
+def examine(engine: str, timeout: float, pause: float) -> Findings | None:
     """Connect the ranks and measure the link; return the findings on rank 0. Collective.
 
     ``pause`` is the seconds for which the link is silent between two rounds.

@@ -67,7 +67,7 @@ class Status(NamedTuple):
         return f"{self.package:<11} {self.state:<8} {self.details}"
 
 
-def examine(timeout: float = 60.0) -> Iterator[Status]:
+def examine(timeout: float) -> Iterator[Status]:
     """Check this node; each backend gets ``timeout`` seconds to load."""
     for package, (load, built, remedy) in BACKENDS.items():
         try:

@@ -59,7 +59,7 @@ class Link(NamedTuple):
 
 
 def measure(
-    transport: BackendTransport, nodes: Sequence[Sequence[int]], device: str, pause: float = PAUSE
+    transport: BackendTransport, nodes: Sequence[Sequence[int]], device: str, pause: float
 ) -> Link:
     """Let each rank send to its counterparts on the next nodes, all at once. Collective."""
     ranks = min(map(len, nodes))

@@ -123,7 +123,7 @@ def fill[Key](
 
 
 def _layout(parameter: Tensor) -> Layout:
-    grad_dtype = getattr(parameter, "grad_dtype", None) if parameter.is_leaf else None
+    grad_dtype = parameter.grad_dtype if parameter.is_leaf else None
     return Layout(grad_dtype or parameter.dtype, parameter.device, parameter.shape)
 
 

@@ -75,7 +75,7 @@ class MPITransport(BackendTransport):
         self._use(comm)
         check_thread()
         self.takes_threads = _is_thread_multiple()
-        self.job_ranks = _ranks_in_world(comm)
+        self.job_ranks = comm.group.Translate_ranks()  # to those of COMM_WORLD
         EXITS.timeout = max(EXITS.timeout, self.timeout)
         EXITS.listen()
         EXITS.count(self.job_ranks)
@@ -268,15 +268,6 @@ class _LivenessCheck(LivenessCheck):
 
 def _buffer(tensor: Tensor) -> Any:
     return [tensor.numpy() if tensor.is_cpu else tensor, MPI.BYTE]
-
-
-def _ranks_in_world(comm: MPI.Intracomm) -> list[int]:
-    group = comm.Get_group()
-    world = MPI.COMM_WORLD.Get_group()
-    ranks = MPI.Group.Translate_ranks(group, list(range(group.size)), world)
-    group.Free()
-    world.Free()
-    return ranks
 
 
 def _is_thread_multiple() -> bool:
