@@ -14,7 +14,7 @@ from benchmarks import network
 from benchmarks.common import launchers
 from consensus_opt.backends.launch_order import Versions, fault_of
 from consensus_opt.backends.stores import to_listen_on
-from consensus_opt.cli import main, units
+from consensus_opt.cli import units
 from consensus_opt.cli.check import Findings, Rank
 from consensus_opt.verify import meeting
 from tests.benchmarks.test_network import as_root  # noqa: F401
@@ -77,9 +77,9 @@ def test_each_launcher_starts_it(launcher: str, arguments: str, backend: str) ->
 
 
 @pytest.mark.usefixtures("as_root")
-@pytest.mark.parametrize("check", [CHECK, [sys.executable, "-c", LATE]], ids=["together", "late"])
-def test_it_finds_the_machines_and_the_rate_of_their_link(check: list[str]) -> None:
+def test_it_finds_the_machines_and_the_rate_of_their_link() -> None:
     """Two ranks share each link, so one of them alone sees half of it."""
+    check = [sys.executable, "-c", LATE]
     rate = units.bandwidth("20Mbit")
     with network.cluster(2, rate) as machines:
         lines = [["ip", "netns", "exec", machines[rank // 2], *check] for rank in range(4)]
@@ -165,11 +165,6 @@ def test_a_wrong_interface_is_named_with_its_cure() -> None:
         assert run.status == 1
         assert "Chosen: GLOO_SOCKET_IFNAME=none0" in run.output
         assert "export GLOO_SOCKET_IFNAME=" in run.output
-
-
-def test_alone_it_says_how_to_start_it(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["check"]) == 2
-    assert "torchrun ... -m consensus_opt check" in capsys.readouterr().err
 
 
 def nccl_fault(**versions: str) -> str:

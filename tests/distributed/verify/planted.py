@@ -14,13 +14,11 @@ from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.cli import main
 from consensus_opt.compression.gradients.cpu_codec import CpuCodec
 from consensus_opt.compression.gradients.self_check import has_kernels
-from consensus_opt.compression.parameters.one_bit import OneBit
 from consensus_opt.compression.parameters.operations import Operations
 from consensus_opt.gradient_sync.ddp import BucketHook
 from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.residuals import Residuals
 from consensus_opt.optimizer.grad_scaler import ScaledStep
-from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.patching import wrap
 from consensus_opt.prefix.guarantees.common_model import CommonModel
 from consensus_opt.rounds import plan
@@ -86,15 +84,6 @@ def wrong_formulas() -> None:
 
     wrap(plan, "_strengths", strengths)
     wrap(Operations, "keep", lambda *_: None)
-
-
-def no_rounds() -> None:
-    """Rounds are sent, but move no worker."""
-    wrap(OneBit, "apply", lambda original, signs, x, _, gate: original(signs, x, 0.0, gate))
-
-
-def no_mean_model() -> None:
-    wrap(MeanModel, "_replace", lambda *_: None)
 
 
 def no_common_model() -> None:

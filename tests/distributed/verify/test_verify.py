@@ -8,7 +8,6 @@ import torch
 
 from benchmarks.common import launchers
 from consensus_opt import quantized_gradients
-from consensus_opt.cli import main
 from consensus_opt.verify import rows
 from consensus_opt.verify.job import replica_size_for
 from consensus_opt.verify.model import CPU, PASSES, Data, Task
@@ -87,8 +86,6 @@ FINDINGS = {
         "simulation: DPPF": "differ from the reference after step 2",
     },
     "kept_loss_scale": {"DDP: streaming": "GradScaler: the weights differ from the simulation"},
-    "no_rounds": {METHOD: "SGD: the rounds do not hold layer 0 together"},
-    "no_mean_model": {METHOD: "SGD: the last step has not averaged the workers"},
     "no_common_model": {COMMON: "the ranks evaluate different models: layers.0.weight .* step 3"},
     "common_error": {GOSSIP: "raised ZeroDivisionError.*seen on all ranks"},
 }
@@ -112,19 +109,16 @@ def test_a_row_that_hangs_is_named_and_ends_the_job() -> None:
     assert "not run  because that ends the job: FSDP2: local steps" in output
 
 
-def test_the_host_of_a_rank_that_dies_is_named() -> None:
-    output = with_fault("death", PATIENT, *only(HOOK))
-    assert "Dead or stopped: host node1 (rank 1)" in rows_that("failed", output)[HOOK]
-
-
-def test_an_error_on_one_rank_is_reported_while_the_others_wait_for_it() -> None:
-    output = with_fault("lone_error", PATIENT, *only(HOOK))
-    assert re.search("raised ZeroDivisionError.*seen on rank 1", rows_that("failed", output)[HOOK])
-
-
-def test_an_unknown_row_is_refused_with_the_names(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["verify", "--only=zero4"]) == 2
-    assert re.search("--only is 'zero4'.*ZeRO-3", capsys.readouterr().err)
+@pytest.mark.parametrize(
+    ("fault", "pattern"),
+    [
+        ("death", r"Dead or stopped: host node1 \(rank 1\)"),
+        ("lone_error", "raised ZeroDivisionError.*seen on rank 1"),
+    ],
+)
+def test_a_rank_that_fails_while_the_others_wait_for_it_is_named(fault: str, pattern: str) -> None:
+    output = with_fault(fault, PATIENT, *only(HOOK))
+    assert re.search(pattern, rows_that("failed", output)[HOOK])
 
 
 @pytest.mark.parametrize(

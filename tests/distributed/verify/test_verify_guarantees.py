@@ -10,6 +10,8 @@ import pytest
 import torch
 
 from consensus_opt.backends.torch_distributed import TorchTransport
+from consensus_opt.compression.parameters.one_bit import OneBit
+from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.prefix.guarantees import script
 from consensus_opt.prefix.guarantees.bad_steps import BadSteps
 from consensus_opt.prefix.guarantees.buffers import BroadcastBuffers
@@ -50,6 +52,10 @@ def swap_in_zeros(weight: Weight, common: Any, show: Any = Weight.show) -> None:
     show(weight, torch.zeros_like(common))
 
 
+def move_no_worker(signs: OneBit, x: Any, _: float, gate: Any, apply: Any = OneBit.apply) -> None:
+    apply(signs, x, 0.0, gate)
+
+
 FAULTS = {
     "each rank keeps its statistics": Fault(
         Statistics, "common_values", nothing, LOOKS, "different models: norm.running_mean"
@@ -62,6 +68,12 @@ FAULTS = {
     ),
     "the common model never moves": Fault(
         Weight, "show", swap_in_zeros, LOOKS, "layer 0 is .* steps from the workers' mean"
+    ),
+    "rounds move no worker": Fault(
+        OneBit, "apply", move_no_worker, TRAINS, "the rounds do not hold layer 0 together"
+    ),
+    "there is no mean model": Fault(
+        MeanModel, "_replace", nothing, TRAINS, "the last step has not averaged the workers"
     ),
     "no step is skipped": Fault(
         BadSteps, "take_report", lambda _: 0, TRAINS, "mean of layer 0 differs .* after step 5"

@@ -99,6 +99,9 @@ def test_a_backend_that_sees_one_of_several_processes_is_an_error(
         with pytest.raises(RuntimeError, match=r"started 4 processes .* sees only this one"):
             find_transport(1.0)
         assert TorchTransport(timeout=1.0).size == 1
+        nest(monkeypatch, "Open MPI", 1, 2, "RANK=0 WORLD_SIZE=1")
+        with pytest.raises(RuntimeError, match="inherited WORLD_SIZE; write 'unset RANK"):
+            find_transport(1.0)
     finally:
         dist.destroy_process_group()
 
@@ -178,21 +181,27 @@ def test_a_backend_that_may_use_gpus_learns_the_local_rank_of_any_launcher() -> 
     assert run_ranks(1, local_rank_for_torch) == [[None, None, "3"]]
 
 
-def meet_at(rank: int, address: str, port: int) -> int:
+def meet_at(rank: int, addresses: tuple[str, str], port: int) -> int:
     dist.barrier()
     dist.destroy_process_group()
-    os.environ.update(MASTER_ADDR=address, MASTER_PORT=str(port))
+    os.environ.update(MASTER_ADDR=addresses[rank], MASTER_PORT=str(port))
     init_process_group(timeout=20)
     return find_transport(20).size
 
 
-@pytest.mark.parametrize("address", ["::1", "[::1]"])
-def test_ranks_meet_at_an_ipv6_address(address: str) -> None:
-    try:
-        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
-    except OSError:
-        pytest.skip("this machine has no IPv6 loopback")
-    assert run_ranks(2, meet_at, address, free_port()) == [2, 2]
+@pytest.mark.parametrize(
+    "addresses",
+    [("::1", "[::1]"), ("[::1]", "::1"), ("localhost", "127.0.0.2"), ("127.0.0.1", "127.0.0.2")],
+    ids=str,
+)
+def test_ranks_meet_at_an_address_that_each_spells_differently(addresses: tuple[str, str]) -> None:
+    """Rank 0 may be given the loopback, and the others its address."""
+    if "::1" in addresses:
+        try:
+            socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+        except OSError:
+            pytest.skip("this machine has no IPv6 loopback")
+    assert run_ranks(2, meet_at, addresses, free_port()) == [2, 2]
 
 
 def test_the_innermost_launcher_gives_the_local_rank(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -295,13 +304,17 @@ JOBS_OF_ONE_RANK = (
 
 
 @pytest.mark.parametrize(
-    ("launcher", "job"), [*product(["Open MPI", "MPICH", "srun"], JOBS_OF_ONE_RANK)]
+    ("launcher", "rank", "size", "other", "said"),
+    [
+        *product(["Open MPI", "MPICH", "srun"], [1], [2], JOBS_OF_ONE_RANK, ["started 2"]),
+        ("Open MPI", 0, 1, "SLURM_PROCID=1 SLURM_STEP_NUM_TASKS=4", "srun started 4"),
+    ],
 )
 def test_a_launcher_may_start_independent_jobs(
-    monkeypatch: pytest.MonkeyPatch, launcher: str, job: str
+    monkeypatch: pytest.MonkeyPatch, launcher: str, rank: int, size: int, other: str, said: str
 ) -> None:
-    nest(monkeypatch, launcher, 1, 2, job)
-    with pytest.warns(UserWarning, match="started 2 processes, and this one trains alone"):
+    nest(monkeypatch, launcher, rank, size, other)
+    with pytest.warns(UserWarning, match=f"{said} processes, and this one trains alone"):
         assert find_transport(1.0).size == 1
 
 
@@ -345,26 +358,6 @@ def test_ranks_that_are_connected_settle_it() -> None:
     assert run_ranks(2, spawned_beside_idle_tasks) == [(2, 0, 2), (2, 1, 2)]
 
 
-def test_torch_distributed_that_has_read_an_inherited_size_is_an_error(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    try:
-        nest(monkeypatch, "Open MPI", 1, 2, "RANK=0 WORLD_SIZE=1")
-        with pytest.raises(RuntimeError, match="inherited WORLD_SIZE; write 'unset RANK"):
-            find_transport(1.0)
-    finally:
-        dist.destroy_process_group()
-
-
-def test_one_process_of_mpirun_among_several_tasks_says_that_it_is_alone(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    nest(monkeypatch, "Open MPI", 0, 1, "SLURM_PROCID=1 SLURM_STEP_NUM_TASKS=4")
-    with pytest.warns(UserWarning, match="srun started 4 processes, and this one trains alone"):
-        assert find_transport(1.0).size == 1
-
-
 def listening() -> set[tuple[str, int]]:
     return {each.laddr for each in psutil.Process().net_connections() if each.status == "LISTEN"}
 
@@ -393,19 +386,6 @@ def test_the_store_of_the_job_listens_where_the_ranks_look_for_it(
     assert len(first) == 1
     assert first <= allowed
     assert not second
-
-
-def meet_at_different_addresses(rank: int, first: str, port: int) -> int:
-    dist.barrier()
-    dist.destroy_process_group()
-    os.environ.update(MASTER_ADDR="127.0.0.2" if rank else first, MASTER_PORT=str(port))
-    init_process_group(timeout=20)
-    return dist.get_world_size()
-
-
-@pytest.mark.parametrize("first", ["localhost", "127.0.0.1"])
-def test_rank_0_may_be_given_the_loopback_and_the_others_its_address(first: str) -> None:
-    assert run_ranks(2, meet_at_different_addresses, first, free_port()) == [2, 2]
 
 
 def addresses_of_a_node(rank: int) -> set[str]:

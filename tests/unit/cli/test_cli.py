@@ -19,55 +19,32 @@ PLAN = "plan --params 25.6M --nodes 64 --bandwidth 10Gbit --latency 50us --step-
 # Units
 
 
-@pytest.mark.parametrize(
-    ("text", "value"),
-    [
-        ("25.6M", 25_600_000),
-        ("7B", 7_000_000_000),
-        ("1.3T", 1_300_000_000_000),
-        ("350k", 350_000),
-        ("350 K", 350_000),
-        ("25557032", 25_557_032),
-        ("25_557_032", 25_557_032),
-        ("1e6", 1_000_000),
-    ],
-)
-def test_counts(text: str, value: int) -> None:
-    assert units.count(text) == value
+COUNTS = {
+    "25.6M": 25_600_000,
+    "7B": 7_000_000_000,
+    "1.3T": 1_300_000_000_000,
+    "350k": 350_000,
+    "350 K": 350_000,
+    "25557032": 25_557_032,
+    "25_557_032": 25_557_032,
+    "1e6": 1_000_000,
+}
+BANDWIDTHS = {
+    **dict.fromkeys(["10Gbit", "10Gb/s", "10 Gbps", "10Gbit/s", "1.25GB/s", "1.25GB"], 1.25e9),
+    "200Mbit": 25e6,
+    "1GiB/s": 2.0**30,
+    "1Kibit": 128.0,
+    "8bit": 1.0,
+}
+DURATIONS = {"50us": 50e-6, "50µs": 50e-6, "250ms": 0.25, "0.25": 0.25, ".25s": 0.25, "3ns": 3e-9}
 
 
 @pytest.mark.parametrize(
-    ("text", "value"),
-    [
-        ("10Gbit", 1.25e9),
-        ("10Gb/s", 1.25e9),
-        ("10 Gbps", 1.25e9),
-        ("10Gbit/s", 1.25e9),
-        ("1.25GB/s", 1.25e9),
-        ("1.25GB", 1.25e9),
-        ("200Mbit", 25e6),
-        ("1GiB/s", 2.0**30),
-        ("1Kibit", 128.0),
-        ("8bit", 1.0),
-    ],
+    ("convert", "values"),
+    [(units.count, COUNTS), (units.bandwidth, BANDWIDTHS), (units.duration, DURATIONS)],
 )
-def test_bandwidths_tell_bits_from_bytes(text: str, value: float) -> None:
-    assert units.bandwidth(text) == pytest.approx(value)
-
-
-@pytest.mark.parametrize(
-    ("text", "value"),
-    [
-        ("50us", 50e-6),
-        ("50µs", 50e-6),
-        ("250ms", 0.25),
-        ("0.25", 0.25),
-        (".25s", 0.25),
-        ("3ns", 3e-9),
-    ],
-)
-def test_durations(text: str, value: float) -> None:
-    assert units.duration(text) == pytest.approx(value)
+def test_quantities_are_read_as_people_write_them(convert: Any, values: dict[str, float]) -> None:
+    assert {text: convert(text) for text in values} == pytest.approx(values, rel=1e-13, abs=0)
 
 
 @pytest.mark.parametrize(
@@ -99,6 +76,10 @@ def test_other_texts_are_refused_with_an_example(
         (0.25, "s", "250 ms"),
         (50e-6, "s", "50 us"),
         (0, "s", "0 s"),
+        (999, "s", "999 s"),
+        (999.9, "s", "16.7 min"),
+        (5400, "s", "1.5 h"),
+        (2.24e6, "s", "622.2 h"),
     ],
 )
 def test_numbers_are_written_with_a_prefix(value: float, unit: str, text: str) -> None:
@@ -118,6 +99,14 @@ def test_numbers_are_written_with_a_prefix(value: float, unit: str, text: str) -
         (f"{PLAN} --params many", ["'many'", "must be", "write 25.6M"]),
         (f"{PLAN} --step-time 0", ["'0'", "must be", "or 0.25"]),
         (f"{PLAN} --nodes 0", ["--nodes", "1<=x", "Write"]),
+        (f"{PLAN} --nodes 16385", ["not in the range 1<=x<=16384"]),
+        (f"{PLAN} --gpus 1025", ["not in the range 1<=x<=1024"]),
+        (f"{PLAN} --optimizer adma", ["'adma', which is not known; write adam"]),
+        ("plan --nodes 2 --bandwidth 1Gbit --step-time 1s", ["Missing option '--params'"]),
+        ("check --optimizer adma", ["'adma', which is not known; write adam"]),
+        ("check", ["torchrun ... -m consensus_opt check"]),
+        ("verify --only=zero4", ["--only is 'zero4'", "ZeRO-3"]),
+        ("report . --out rounds.jsonl", ["it must end in .png, .svg or .pdf"]),
         ("fly", ["'fly'", "Write consensus-opt --help"]),
         ("", ["Missing command", "Write consensus-opt --help"]),
     ],

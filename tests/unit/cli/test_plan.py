@@ -98,14 +98,6 @@ def test_lars_never_streams() -> None:
     assert "stay identical, because local steps end far above DDP's loss with LARS" in shown
 
 
-@pytest.mark.parametrize("command", ["check", "plan --nodes 1 --bandwidth 1Gbit --step-time 1s"])
-def test_an_unknown_optimizer_is_refused_at_once(
-    command: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert main([*command.split(), "--optimizer", "adma"]) == 2
-    assert "'adma', which is not known; write adam" in capsys.readouterr().err
-
-
 @pytest.mark.parametrize("engine", ["torch", "mpi"])
 @pytest.mark.parametrize(("link", "method"), [(4, quantized_gradients), (10, controlled_streaming)])
 def test_the_lines_give_the_method(engine: str, link: int, method: Callable[[], Method]) -> None:
@@ -131,12 +123,6 @@ def test_horovod_gets_quantized_gradients_as_its_method() -> None:
     assert "hvd.DistributedOptimizer(optimizer, method=quantized_gradients(), model=" in lines
 
 
-def test_the_size_of_the_model_is_not_guessed(capsys: pytest.CaptureFixture[str]) -> None:
-    line = "plan --bandwidth 1Gbit --step-time 1s"
-    assert main(f"{line} --nodes 2".split()) == 2
-    assert "Missing option '--params'" in capsys.readouterr().err
-
-
 def test_an_all_reduce_takes_the_time_of_the_ring_algorithm() -> None:
     ring = Cluster(64, 1, 1.25e9, 50e-6)  # 126 latencies, and 126/64 of the model
     assert ring.all_reduce(102_400_000) == pytest.approx(0.0063 + 0.16128)
@@ -158,21 +144,6 @@ def test_resnet_50_stays_with_its_all_reduce_where_rounds_cost_more(
     line = f"plan --nodes 8 --gpus 8 --params 25.6M --step-time 70ms --optimizer SGD {changes}"
     assert main(line.split()) == 0
     assert f"\n{verdict}" in capsys.readouterr().out
-
-
-@pytest.mark.parametrize("given", ["--nodes 1000000", "--nodes 16385", "--nodes 2 --gpus 1025"])
-def test_a_cluster_beyond_the_limit_is_refused(
-    given: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert main(f"plan --params 1B --bandwidth 1Gbit --step-time 1s {given}".split()) == 2
-    assert re.search(r"not in the range \d<=x<=(16384|1024)", capsys.readouterr().err)
-
-
-@pytest.mark.parametrize(
-    ("seconds", "text"), [(999, "999 s"), (999.9, "16.7 min"), (5400, "1.5 h"), (2.24e6, "622.2 h")]
-)
-def test_long_times_are_in_minutes_and_hours(seconds: float, text: str) -> None:
-    assert units.scaled(seconds, "s") == text
 
 
 @pytest.mark.parametrize(

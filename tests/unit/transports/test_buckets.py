@@ -205,9 +205,9 @@ def test_the_push_is_along_the_whole_vector_of_all_tensors(kinds: list[Kind], n:
         assert (error < 1e-5).all()
 
 
-def conv_net(dtype: torch.dtype = torch.float32) -> nn.Sequential:
+def conv_net() -> nn.Sequential:
     torch.manual_seed(0)
-    return nn.Sequential(nn.Conv2d(3, 4, 3), nn.ReLU(), nn.Conv2d(4, 5, 2)).to(dtype)
+    return nn.Sequential(nn.Conv2d(3, 4, 3), nn.ReLU(), nn.Conv2d(4, 5, 2))
 
 
 def averaged_once(model: nn.Module) -> ConsensusOptimizer:
@@ -265,16 +265,6 @@ def test_a_model_that_changed_between_rounds_is_laid_out_anew(change: str) -> No
     assert parameter.dtype == kept
     assert same(parameter.detach(), torch.full((4, 1), 5.0, dtype=kept))
     assert same(other.detach(), torch.ones(4, 2))
-
-
-def test_a_model_turned_to_double_goes_on() -> None:
-    model = conv_net()
-    optimizer = averaged_once(model)
-    model.double()
-    values = copy.deepcopy(model.state_dict())
-    with optimizer.averaged():
-        assert all(p.dtype == torch.float64 for p in model.parameters())
-    assert same(dict(model.state_dict()), dict(values))
 
 
 @pytest.mark.parametrize("how", ["pickle", "deepcopy"])

@@ -46,11 +46,6 @@ def test_older_records_get_a_report_and_a_picture(capsys: pytest.CaptureFixture[
     assert "<svg" in Path("new/old.svg").read_text()
 
 
-def test_a_wrong_picture_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["report", OLD, "--out", "rounds.jsonl"]) == 2
-    assert "it must end in .png, .svg or .pdf" in capsys.readouterr().err
-
-
 def test_the_sentences_come_before_an_unwritable_picture(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

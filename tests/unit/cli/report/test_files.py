@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from consensus_opt import RoundRecord
 from tests.unit.cli.report.records import SAMPLES, by_formula, lines, said, write
 
 TEN = range(1, 11)
@@ -71,22 +72,23 @@ def test_a_resumed_run_that_has_not_caught_up_ends_where_it_is(tmp_path: Path) -
     assert "6 rounds in 2.4 s, from step 4 to 24." in said(tmp_path)
 
 
-def test_a_load_in_a_running_process_replaces_the_later_rounds(tmp_path: Path) -> None:
-    path = write(tmp_path / "rounds.jsonl", by_formula([*TEN, 4, 5]))
-    assert "5 rounds in 2 s, from step 4 to 20." in said(path)
-
-
-def test_of_two_runs_in_one_file_the_last_is_shown(tmp_path: Path) -> None:
-    path = write(tmp_path / "rounds.jsonl", by_formula(TEN), by_formula([1, 2], started=1e9 + 5))
-    assert "2 rounds" in said(path)
-    assert "leaves out 1 earlier run" in said(path)
-
-
-def test_a_resume_with_another_method_is_a_change_of_method(tmp_path: Path) -> None:
-    later = by_formula([11, 12], started=2e9, method="diloco")
+@pytest.mark.parametrize(
+    ("later", "parts"),
+    [
+        (by_formula([*TEN, 4, 5])[10:], ["5 rounds in 2 s, from step 4 to 20."]),
+        (by_formula([1, 2], started=1e9 + 5), ["2 rounds", "leaves out 1 earlier run"]),
+        (
+            by_formula([11, 12], started=2e9, method="diloco"),
+            ["diloco, 2 workers: 12 rounds", "with local_sgd, and changed to diloco by step 44"],
+        ),
+    ],
+    ids=["a load in the process", "another run", "a resume with another method"],
+)
+def test_later_records_in_one_file(
+    later: list[RoundRecord], parts: list[str], tmp_path: Path
+) -> None:
     text = said(write(tmp_path / "rounds.jsonl", by_formula(TEN), later))
-    assert "diloco, 2 workers: 12 rounds" in text
-    assert "began with local_sgd, and changed to diloco by step 44" in text
+    assert [each for each in parts if each not in text] == []
 
 
 def test_ranks_may_share_a_file_and_differ_in_length_and_clock(tmp_path: Path) -> None:

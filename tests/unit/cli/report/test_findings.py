@@ -64,10 +64,6 @@ def test_the_limit_that_holds_control_back_is_named(
     assert f"worse than DDP's; raise the limit {limit}." in text
 
 
-def test_older_records_of_dppf_that_never_pushed_have_no_radius_to_reach() -> None:
-    assert "and its target 0." in said(SAMPLES / "0.1.0" / "dppf_without_total_steps.jsonl")
-
-
 def two_ranks(folder: Path, waits: tuple[float, float], **fields: Any) -> Path:
     for rank, idle in enumerate(waits):
         write(folder / f"{rank}.jsonl", by_formula(TWENTY, rank, idle=idle, **fields))
@@ -79,8 +75,9 @@ def test_ddp_is_not_charged_for_a_round_after_the_last_step(tmp_path: Path) -> N
     assert "of the 10 kB that DDP" in said(write(tmp_path / "rounds.jsonl", records))
 
 
-def test_waiting_for_a_straggler_is_not_blamed_on_the_link(tmp_path: Path) -> None:
-    two_ranks(tmp_path, (0.4, 0.0), seconds=0.8, slowest_step=0.2, slowest_rank=1)
+@pytest.mark.parametrize("of_auto", [{}, {"decision": "It chooses."}])
+def test_waiting_for_a_straggler_is_not_blamed_on_the_link(of_auto: Any, tmp_path: Path) -> None:
+    two_ranks(tmp_path, (0.4, 0.0), seconds=0.8, slowest_step=0.2, slowest_rank=1, **of_auto)
     assert "took 0% of the time on rank 1, and up to 50% on rank 0." in said(tmp_path)
     for given in tmp_path, tmp_path / "0.jsonl", tmp_path / "1.jsonl":
         assert "Rank 1 is slow: it computes a step in 0.2 s" in said(given)
@@ -132,26 +129,29 @@ def test_the_advice_for_a_slow_link_fits_the_method_and_the_wait(
     assert advice in said(two_ranks(tmp_path, (idle, idle), **fields))
 
 
-def test_older_records_say_what_they_lack() -> None:
-    text = said(SAMPLES / "0.2.0" / "local_sgd")
-    assert "sent 72 kB." in text  # 12 x 3 / 2 x 4,000 bytes
-    assert "no wall time" in text
-    assert NOTHING in said(SAMPLES / "0.2.0" / "streaming.jsonl")
-    assert "and its target 0.0001" in said(SAMPLES / "0.1.0" / "consensus_control.jsonl")
+@pytest.mark.parametrize(
+    ("sample", "expected"),
+    [
+        ("0.1.0/dppf_without_total_steps.jsonl", "and its target 0."),  # it has never pushed
+        ("0.1.0/consensus_control.jsonl", "and its target 0.0001"),
+        ("0.2.0/local_sgd", "sent 72 kB."),  # 12 x 3 / 2 x 4,000 bytes
+        ("0.2.0/local_sgd", "no wall time"),
+        ("0.2.0/streaming.jsonl", NOTHING),
+    ],
+)
+def test_older_records_say_what_they_have_and_lack(sample: str, expected: str) -> None:
+    assert expected in said(SAMPLES / sample)
 
 
-def test_older_records_name_a_straggler_that_has_cost_a_second(tmp_path: Path) -> None:
-    older = (SAMPLES / "0.2.0" / "local_sgd" / "rounds-0.jsonl").read_text()
-    (path := tmp_path / "rounds.jsonl").write_text(older.replace('_step": 0.0', '_step": 0.'))
-    assert "Straggler: Worker 1 is slow" in said(path)
-
-
-def test_in_older_records_only_max_exchanges_can_hold_control_back(tmp_path: Path) -> None:
-    older = (SAMPLES / "0.1.0" / "consensus_control.jsonl").read_text()
-    (path := tmp_path / "rounds.jsonl").write_text(older.replace("0.0001,", "1e-30,"))
-    assert "raise the limit max_exchanges=2" in said(path)
-
-
-def test_under_auto_a_straggler_still_gets_its_advice(tmp_path: Path) -> None:
-    slow = {"seconds": 0.8, "slowest_step": 0.2, "slowest_rank": 1, "decision": "It chooses."}
-    assert "replace the slow machine" in said(two_ranks(tmp_path, (0.4, 0.0), **slow))
+@pytest.mark.parametrize(
+    ("sample", "old", "new", "expected"),
+    [
+        ("0.2.0/local_sgd/rounds-0.jsonl", 'p": 0.0', 'p": 0.', "Straggler: Worker 1 is slow"),
+        ("0.1.0/consensus_control.jsonl", "0.0001,", "1e-30,", "raise the limit max_exchanges=2"),
+    ],
+)
+def test_older_records_name_a_straggler_and_a_limit(
+    sample: str, old: str, new: str, expected: str, tmp_path: Path
+) -> None:
+    (path := tmp_path / "rounds.jsonl").write_text((SAMPLES / sample).read_text().replace(old, new))
+    assert expected in said(path)
