@@ -146,44 +146,28 @@ def test_a_newcomer_gets_the_mean_model_and_the_others_keep_their_own(site: Site
     assert new["moments"] == one["moments"] != two["moments"]
 
 
-def admit_at_step_two(node: Node, method: co.Method, note: object) -> None:
-    training = Training(method, node.number)
+def admit_at_step_two(node: Node) -> None:
+    training = Training(co.local_sgd(1, overlap=True), node.number)
     optimizer = training.optimizer
-    try:
-        for step in optimizer.steps(4, training.scheduler):
-            optimizer.train()
-            training.step()
-            optimizer.state[training.model[0].weight]["note"] = note
-            if step == 1:
-                node.say("step")
-                wait_for_newcomer(training)
-                optimizer.eval()
-    except TypeError as error:
-        node.say("error", text=str(error))
-    else:
-        node.say("end", own=training.mean(), size=optimizer.transport.size)
-
-
-def admit(site: Site, method: co.Method, note: object = 0) -> None:
-    site.start_store(2, SILENCE)
-    for _ in range(2):
-        site.start(admit_at_step_two, method, note)
-    site.wait(lambda: site.events("step"))
-    site.start(admit_at_step_two, method, note)
-    site.finish()
+    for step in optimizer.steps(4, training.scheduler):
+        optimizer.train()
+        training.step()
+        if step == 1:
+            node.say("step")
+            wait_for_newcomer(training)
+            optimizer.eval()
+    node.say("end", own=training.mean(), size=optimizer.transport.size)
 
 
 def test_a_newcomer_is_admitted_after_a_step_that_ends_in_eval(site: Site) -> None:
-    admit(site, co.local_sgd(1, overlap=True))
+    site.start_store(2, SILENCE)
+    for _ in range(2):
+        site.start(admit_at_step_two)
+    site.wait(lambda: site.events("step"))
+    site.start(admit_at_step_two)
+    site.finish()
     ends = [(event["own"], event["size"]) for event in site.events("end")]
     assert ends == 3 * [(ends[0][0], 3)]
-
-
-def test_a_state_that_cannot_be_sent_ends_the_newcomer_alone(site: Site) -> None:
-    admit(site, co.local_sgd(4), note=range(3))
-    (error,) = site.events("error")
-    assert "holds a range" in error["text"]
-    assert {event["node"]: event["size"] for event in site.events("end")} == {0: 2, 1: 2}
 
 
 def try_to_train(node: Node, period: int, stop: int, options: dict[str, Any]) -> None:

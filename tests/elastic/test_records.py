@@ -1,10 +1,9 @@
 """A store of another release, or with a malformed value, gives an error that says so."""
 
 import json
-from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import torch
 
@@ -74,14 +73,9 @@ def test_R173_a_node_that_joins_names_what_it_cannot_read(key: str, value: Any, 
 
 
 def listeners(pid: int) -> set[str]:
-    """Return the addresses on which a process of this test listens, as the kernel writes them."""
-    own = set()
-    for link in Path(f"/proc/{pid}/fd").iterdir():
-        with suppress(OSError):
-            own.add(link.readlink().name)
-    tables = Path(f"/proc/{pid}/net").glob("tcp*")
-    rows = [line.split() for table in tables for line in table.read_text().splitlines()[1:]]
-    return {row[1].split(":")[0] for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in own}
+    """Return the addresses on which a process of this test listens."""
+    connections = psutil.Process(pid).net_connections()
+    return {each.laddr.ip for each in connections if each.status == "LISTEN"}
 
 
 def test_R173_members_name_a_malformed_value_and_go_on_with_a_new_store() -> None:
@@ -89,7 +83,7 @@ def test_R173_members_name_a_malformed_value_and_go_on_with_a_new_store() -> Non
         site.start_store(2, SILENCE)
         wait_for(site, 2, *(site.start(until_told, co.local_sgd(4)) for _ in range(2)))
         for process in site.store, *site.processes:
-            assert listeners(process.pid) == {"0100007F"}  # 127.0.0.1
+            assert listeners(process.pid) == {"127.0.0.1"}
         put(site.address, {"names": b"oops"})
         site.wait(lambda: all("the key 'names' is b'oops'" in site.log(n) for n in range(2)))
         site.store.kill()

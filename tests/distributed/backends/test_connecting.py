@@ -161,47 +161,40 @@ def test_R242_only_a_job_with_nccl_inside_and_between_workers_is_told_to_order_i
     }
 
 
-def only_the_first_node_has_the_variable(rank: int) -> list[str]:
-    os.environ[ORDER] = "1" if rank < 2 else "0"
-    inside, across = (TorchTransport(group, 60) for group in process_groups.of_replica(2, 60))
-    inside.waits_on_device = across.waits_on_device = True
-    with warnings.catch_warnings(record=True) as said:
-        launch_order.warn_of_unordered_nccl(across, inside, [SimpleNamespace(is_cuda=True)])
-    return [str(each.message).partition(",")[0] for each in said]
-
-
-def test_R242_rank_0_tells_of_the_variable_that_mpirun_has_not_passed_on() -> None:
-    said = run_ranks(4, only_the_first_node_has_the_variable)
-    assert said == [[f"{ORDER} is not 1 on 2 of the job's ranks"], [], [], []]
-
-
-def the_second_node_is_outdated(rank: int) -> list[str]:
-    """Rank 2 has an old NCCL, and rank 3 an old driver."""
+def with_faults_on_the_second_node(rank: int) -> list[list[str]]:
+    """It lacks the variable. Then it has that, but rank 2 has an old NCCL, and 3 an old driver."""
 
     def driver_version(version: Any) -> int:
         version.contents.value = 12020 if rank == 3 else 12030
         return 0
 
-    os.environ[ORDER] = "1"
+    def warned() -> list[str]:
+        with warnings.catch_warnings(record=True) as said:
+            launch_order.warn_of_unordered_nccl(across, inside, [SimpleNamespace(is_cuda=True)])
+        return [str(each.message).partition(",")[0] for each in said]
+
+    os.environ[ORDER] = "1" if rank < 2 else "0"
     inside, across = (TorchTransport(group, 60) for group in process_groups.of_replica(2, 60))
     inside.waits_on_device = across.waits_on_device = True
+    of_variable = warned()
+    os.environ[ORDER] = "1"
     with (
         patched(dist, is_nccl_available=lambda: True),
         patched(torch.cuda.nccl, version=lambda: (2, 21, 5) if rank == 2 else (2, 26, 2)),
         patched(torch.version, cuda="12.10"),
         patched(ctypes, CDLL=lambda _: SimpleNamespace(cuDriverGetVersion=driver_version)),
-        warnings.catch_warnings(record=True) as said,
     ):
-        launch_order.warn_of_unordered_nccl(across, inside, [SimpleNamespace(is_cuda=True)])
-    return [str(each.message).partition(",")[0] for each in said]
+        return [of_variable, warned()]
 
 
-def test_rank_0_tells_of_an_old_nccl_and_an_old_driver_although_the_variable_is_set() -> None:
-    expected = [
+def test_R242_rank_0_tells_of_a_missing_variable_an_old_nccl_and_an_old_driver() -> None:
+    (of_variable, of_versions), *others = run_ranks(4, with_faults_on_the_second_node)
+    assert of_variable == [f"{ORDER} is not 1 on 2 of the job's ranks"]
+    assert of_versions == [
         f"NCCL 2.21.5 ignores {ORDER} on 1 of the job's ranks",
         "the installed driver is for CUDA 12.2 on 1 of the job's ranks",
     ]
-    assert run_ranks(4, the_second_node_is_outdated) == [expected, [], [], []]
+    assert others == [[[], []]] * 3
 
 
 def warnings_of_the_hook(rank: int) -> list[int]:

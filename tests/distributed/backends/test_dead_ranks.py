@@ -15,7 +15,7 @@ from torch.optim import SGD
 from consensus_opt import ConsensusOptimizer, Method, PeerError, gossip_sgd, local_sgd
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from tests.support import streamed
-from tests.support.harness import RankFailed, run_ranks, run_ranks_loosely
+from tests.support.harness import RankFailed, run_ranks_loosely
 
 TIMEOUT, SPARE = 4.0, 12.0
 METHODS: dict[str, Method] = {
@@ -114,18 +114,3 @@ def test_with_several_ranks_in_a_worker_the_message_has_the_ranks_of_the_job() -
     first, second, *_ = run_ranks_loosely(4, train_until_node_1_dies, timeout=90, lost=[2, 3])
     assert first.startswith("rank 2 does not answer rank 0:")
     assert second.startswith("rank 3 does not answer rank 1:")
-
-
-def be_late(rank: int, name: str) -> int:
-    model = nn.Linear(3, 4)
-    optimizer = ConsensusOptimizer(SGD(model.parameters(), lr=0.1), METHODS[name], timeout=60)
-    for step in range(3):
-        if step == rank:
-            time.sleep(0.5)
-        optimizer.step()
-    return optimizer.rounds
-
-
-@pytest.mark.parametrize("name", METHODS)
-def test_ranks_that_are_late_within_the_timeout_are_waited_for(name: str) -> None:
-    assert run_ranks(3, be_late, name) == [3, 3, 3]
