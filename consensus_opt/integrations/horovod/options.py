@@ -6,18 +6,13 @@ from consensus_opt.backends.horovod import hvd
 from consensus_opt.methods import Method
 
 
-def is_quantized(method: Any) -> bool:
-    """Tell whether an argument, whose type has not been checked yet, quantizes the gradients."""
-    return isinstance(method, Method) and method.keeps_workers_identical
-
-
 def refuse_gradient_options(
-    compression: Any, op: Any, predivide_factor: float, method: Any
+    compression: Any, op: Any, predivide_factor: float, method: Method
 ) -> None:
     """Raise ``ValueError`` for an option of Horovod's all-reduce that the method cannot follow."""
     compressions = [hvd.Compression.none]
     reason = "is for sending gradients, and here models are sent"
-    if is_quantized(method):
+    if method.keeps_workers_identical:
         compressions.append(hvd.Compression.fp16)
         reason = "is for Horovod's all-reduce, and quantized_gradients() takes a mean of its own"
 
@@ -27,7 +22,7 @@ def refuse_gradient_options(
     elif op != hvd.Average:
         name = "op"
         advice = "; in place of hvd.Sum, multiply the loss by hvd.size()" if op == hvd.Sum else ""
-    elif predivide_factor != 1.0 and not is_quantized(method):
+    elif predivide_factor != 1.0 and not method.keeps_workers_identical:
         name = "gradient_predivide_factor"
         advice = ""
     else:
@@ -35,9 +30,9 @@ def refuse_gradient_options(
     raise ValueError(f"{name} {reason}; leave it out{advice}")
 
 
-def _advice_on_compression(method: Any) -> str:
-    if is_quantized(method):
+def _advice_on_compression(method: Method) -> str:
+    if method.keeps_workers_identical:
         return ", because the method compresses the gradients"
-    if getattr(method, "compress", None):
+    if method.compress:
         return f"; the method has compress={method.compress!r} already"
     return "; to halve the bytes, pass compress='bf16' to the method"
