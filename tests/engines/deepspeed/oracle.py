@@ -6,8 +6,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from consensus_opt import ConsensusOptimizer, Method, StackedTransport, gossip_sgd
-from tests.support.problems import DTYPES, batch, gradient, mlp
+from consensus_opt import ConsensusOptimizer, Method, StackedTransport
+from tests.support.problems import DTYPES, gradient, mlp
 
 STEPS = 6
 
@@ -19,7 +19,6 @@ def stacked(
     steps: int = STEPS,
     *,
     total: int | None = STEPS,
-    clip: float | None = None,
     schedule: Callable[[torch.optim.Optimizer], Any] | None = None,
     telemetry: Any = None,
 ) -> list[Tensor]:
@@ -38,26 +37,12 @@ def stacked(
     path = []
     for step in range(steps):
         gradients = [gradient(model, masters[m].detach(), m, step, dtype) for m in range(n)]
-        if clip is not None:
-            gradients = [g * min(1.0, clip / (g.norm().item() + 1e-6)) for g in gradients]
         masters.grad = torch.stack(gradients)
         optimizer.step()
         if scheduler is not None:
             scheduler.step()
         path.append(masters.detach().clone())
     return path
-
-
-def torch_distributed(rank: int) -> Tensor:
-    model = mlp()
-    inner = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, nesterov=True)
-    optimizer = ConsensusOptimizer(inner, gossip_sgd("ring"), timeout=30)
-    for step in range(STEPS):
-        optimizer.zero_grad()
-        x, y = batch(rank, step)
-        nn.functional.cross_entropy(model(x), y).backward()
-        optimizer.step()
-    return torch.cat([p.detach().flatten() for p in model.parameters()])
 
 
 def close(actual: Tensor, expected: Tensor) -> None:

@@ -117,7 +117,7 @@ def shards_clip(folder: Path) -> dict[str, Any]:
         str(stage): trajectory(
             stage, "fp32", "mean", gradient_clipping=0.1, gradient_accumulation_steps=2
         )
-        for stage in freeing((1, 2, 3))
+        for stage in freeing(range(4))
     }
 
 
@@ -229,21 +229,25 @@ class Partly(nn.Module):
 
 
 @CHECKS.add
-def shards_partly_trained(folder: Path) -> dict[str, Any]:
+def shards_partly_trained(folder: Path) -> dict[Any, Any]:
     results = {}
-    for stage, dtype in freeing(((1, "fp32"), (2, "bf16"), (3, "bf16"), (3, "fp32"))):
+    cases = (0, "bf16", 1), (1, "fp32", 2), (2, "bf16", 1), (2, "bf16", 2), (3, "bf16", 2)
+    for stage, dtype, size in freeing([*cases, (3, "fp32", 2)]):
         torch.manual_seed(rank())
         model = Partly()
         named = dict(model.named_parameters())
         trained = [p for name, p in named.items() if "frozen" not in name]
         optimizer = sgd([{"params": trained[:1], "lr": 0.2}, {"params": trained[1:]}])
-        made = config(stage, dtype, {"method": "local_sgd", "period": 1, "replica_size": 2})
+        made = config(stage, dtype, {"method": "local_sgd", "period": 1, "replica_size": size})
         engine = initialize(model=model, optimizer=optimizer, config=made)[0]
         start = weights(engine).tolist()
-        train(engine, range(3))
-        results[f"{stage}-{dtype}"] = {
+        after = weights(train(engine, range(3)))
+        seen = [safe_get_full_fp32_param(p) if stage else p for p in trained]
+        results[stage, dtype, size] = {
             "start": start,
-            "after": weights(engine).tolist(),
+            "after": after.tolist(),
+            "deepspeed sees": torch.cat([p.flatten() for p in seen]).to(after.dtype).tolist(),
+            "buffer": model.scale.tolist(),
             "distances": list(consensus_of(engine).consensus_distances().values()),
         }
     return results
@@ -275,4 +279,5 @@ def shards_beside_others(folder: Path) -> dict[str, Any]:
         "untouched": groups.mpu is None,
         "seen": [int(i) for _, labels in shared for i in labels],
         "refused": error(lambda: make(2, replica_size=3)),
+        "no consensus": error(lambda: consensus_of(own)),
     }

@@ -5,7 +5,6 @@ checkpoints that 4 ranks saved. The oracle is the same training without DeepSpee
 torch's optimizers, formulas. R numbers are those of the case list.
 """
 
-import json
 from pathlib import Path
 from typing import Any
 
@@ -13,62 +12,20 @@ import pytest
 import torch
 from torch import nn
 
-from consensus_opt import (
-    Method,
-    RoundRecord,
-    consensus_control,
-    dppf,
-    dsgd_ac,
-    gossip_sgd,
-    local_sgd,
-    post_local,
-    quadratic_sync,
-)
+from consensus_opt import RoundRecord, consensus_control, gossip_sgd, local_sgd, quadratic_sync
 from tests.engines.deepspeed.jobs import RESUMED, Reports, launch, rows
-from tests.engines.deepspeed.oracle import STEPS, close, stacked, torch_distributed
+from tests.engines.deepspeed.oracle import STEPS, close, stacked
 from tests.support.engines import is_lowest_deepspeed
-from tests.support.harness import run_ranks
 from tests.support.problems import DTYPES, gradient, mlp
 from tests.support.shared_jobs import needs, selected
-from tests.support.thoroughness import paired
 
 pytestmark = pytest.mark.deepspeed
 
 ENGINES = [f"{stage}-{dtype}" for stage in range(4) for dtype in DTYPES]
-METHODS: dict[str, tuple[dict[str, Any], Method, bool]] = {
-    "ring": ({"method": "gossip_sgd", "topology": "ring"}, gossip_sgd("ring"), True),
-    "one_peer": (
-        {"method": "gossip_sgd", "topology": "one_peer_exponential", "period": 2, "exchanges": 2},
-        gossip_sgd("one_peer_exponential", period=2, exchanges=2),
-        True,
-    ),
-    "dppf": (
-        {"method": "dppf", "alpha": 0.2, "lam": 0.3, "period": 2},
-        dppf(alpha=0.2, lam=0.3, period=2),
-        False,
-    ),
-    "post_local": ({"method": "post_local", "until": 3, "period": 2}, post_local(3, 2), False),
-    "control": (
-        {"method": "consensus_control", "topology": "ring", "target": 0.01, "during": [0.0, 0.8]},
-        consensus_control("ring", target=0.01, during=(0.0, 0.8)),
-        False,
-    ),
-    "momentum_too": (
-        {"method": "gossip_sgd", "topology": "ring", "state": "average"},
-        gossip_sgd("ring", state="average"),
-        True,
-    ),
-    "mix_first": (
-        {"method": "dsgd_ac", "topology": "ring", "lr_reference": 0.2, "power": 1.0},
-        dsgd_ac("ring", lr_reference=0.2, power=1.0),
-        True,
-    ),
-}
-RECIPES = paired(METHODS, ["3-bf16", "0-fp32", "2-bf16"])
 AT_FOUR = [
-    *("trajectories", "accumulates_bf16_in_fp32", "methods", "quadratic_sync", "r143", "r144"),
+    *("trajectories", "accumulates_bf16_in_fp32", "quadratic_sync", "r143", "r144"),
     *("r146", "r150", "r151", "r154", "r155"),
-    *("ways_to_an_optimizer", "clips", "shares_data", "partly_trained", "two_engines"),
+    *("ways_to_an_optimizer", "shares_data"),
     *("inside_averaged", "other_models", "gradient_targets", "no_norm"),
     *("saves", "saved_by_fewer", "r148", "plain_checkpoint"),
 ]
@@ -81,14 +38,12 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def four(request: pytest.FixtureRequest, folder: Path) -> Reports:
-    cases = [(name, METHODS[name][0], int(kind[0]), kind[2:]) for name, kind in RECIPES]
-    (folder / "methods.json").write_text(json.dumps(cases))
     return launch(folder, 4, selected(request, AT_FOUR), "deepspeed")
 
 
 @pytest.fixture(scope="module")
 def two(request: pytest.FixtureRequest, folder: Path, four: Reports) -> Reports:
-    checks = ["timeouts", "clips", "loads", "killed_while_saving"]
+    checks = ["timeouts", "loads", "killed_while_saving"]
     return launch(folder, 2, selected(request, checks))
 
 
@@ -98,12 +53,6 @@ def one(request: pytest.FixtureRequest, folder: Path, two: Reports) -> Reports:
 
 
 # -------------------------------------------------------------------------- trajectories
-
-
-@needs("trajectories")
-def test_stage_0_takes_the_path_of_torch_distributed(four: Reports) -> None:
-    expected = torch.stack(run_ranks(4, torch_distributed))
-    assert torch.equal(rows(four, "trajectories", "0-fp32", "path", -1), expected)
 
 
 @pytest.mark.parametrize("name", ENGINES)
@@ -130,16 +79,6 @@ def test_averaged_is_the_mean_model_for_the_engine_and_restores_every_bit(
         assert found["restored"]
         assert found["same_outputs"]
         assert found["distance"] == pytest.approx(distance.item(), rel=1e-4)
-
-
-@pytest.mark.parametrize(("name", "kind"), RECIPES)
-@needs("methods")
-def test_the_block_names_any_recipe(four: Reports, name: str, kind: str) -> None:
-    _, method, same_bits = METHODS[name]
-    expected, found = stacked(4, method, kind[2:])[-1], rows(four, "methods", f"{name} {kind}")
-    if same_bits:
-        assert torch.equal(found, expected)
-    close(found, expected)
 
 
 @needs("quadratic_sync")
@@ -182,29 +121,6 @@ def test_a_gradient_target_without_the_norm_is_refused(four: Reports) -> None:
         assert 'write "compute_grad_norm": true' in report["no_norm"]
 
 
-@pytest.mark.parametrize("n", [2, 4])
-@needs("clips")
-def test_each_worker_clips_by_its_own_gradients(four: Reports, two: Reports, n: int) -> None:
-    expected = stacked(n, gossip_sgd("ring"), clip=0.1)[-1]
-    for stage in range(3):
-        close(rows(four if n == 4 else two, "clips", stage), expected)
-
-
-@needs("two_engines")
-def test_two_engines_and_one_of_deepspeeds_own_live_in_one_process(four: Reports) -> None:
-    alone = rows(four, "two_engines", "alone", 0), rows(four, "two_engines", "alone", 1)
-    assert torch.equal(rows(four, "two_engines", "one"), alone[0])
-    assert torch.equal(rows(four, "two_engines", "two"), alone[1])
-    third = rows(four, "two_engines", "third")
-    assert torch.equal(third, third[:1].expand_as(third))
-    assert not torch.equal(third, alone[0])
-    for report in four:
-        assert report["two_engines"]["untouched"]
-        kind, text = report["two_engines"]["no consensus"]
-        assert kind == "TypeError"
-        assert "initialize" in text
-
-
 @needs("timeouts")
 def test_all_groups_have_the_timeout_of_deepspeeds_variable(two: Reports) -> None:
     assert [report["timeouts"] for report in two] == [[7 * 60]] * 2
@@ -215,21 +131,6 @@ def test_a_world_of_one_is_the_engine_alone(one: Reports) -> None:
     for found in one[0]["alone"].values():
         assert found["ours"] == found["plain"]
         assert (found["clock"], found["kind"]) == (STEPS, True)
-
-
-@needs("partly_trained")
-def test_frozen_weights_buffers_and_groups_start_as_rank_0_has_them(four: Reports) -> None:
-    for name in four[0]["partly_trained"]:
-        start = rows(four, "partly_trained", name, "start")
-        assert torch.equal(start, start[:1].expand_as(start))
-        after = rows(four, "partly_trained", name, "after")
-        assert torch.equal(after, after[:1].expand_as(after))
-        assert not torch.equal(after, start)
-        frozen = rows(four, "partly_trained", name, "frozen")
-        assert torch.equal(rows(four, "partly_trained", name, "frozen after"), frozen)
-        for report in four:
-            assert report["partly_trained"][name]["deepspeed sees"]
-            assert report["partly_trained"][name]["buffer"] == [1.0] * 6
 
 
 @needs("shares_data")

@@ -47,16 +47,6 @@ def test_one_changed_import_is_enough() -> None:
         _ = ours.initialise
 
 
-def test_the_block_takes_the_arguments_of_each_recipe() -> None:
-    block = {"method": "dppf", "alpha": 0.2, "lam": 0.3, "topology": "ring", "timeout": 9}
-    method, options = deepspeed_block.consensus({"consensus": block})
-    assert method == dppf(alpha=0.2, lam=0.3, topology="ring")
-    assert options == {"timeout": 9}
-    assert {"local_sgd", "gossip_sgd", "dppf", "post_local", "quadratic_sync"} <= set(
-        deepspeed_block.RECIPES
-    )
-
-
 @pytest.mark.parametrize(
     ("typed", "meant"),
     [

@@ -250,20 +250,8 @@ def test_a_conversion_there_and_back_trains_as_without_also_with_empty_shards(
             assert_close(converted, whole, rtol=0, atol=1e-6)
 
 
-@needs("refused_conversions")
-def test_a_conversion_that_is_not_understood_or_not_equal_changes_no_file(four: Reports) -> None:
-    assert all("refused_conversions" in report for report in four)
-
-
-@needs("other_saves")
-def test_no_worker_loads_a_file_of_another_save_and_a_full_disk_keeps_the_tag(
-    four: Reports,
-) -> None:
-    assert all("other_saves" in report for report in four)
-
-
-@needs("mounts_and_damaged_files")
-def test_a_tag_keeps_its_modes_on_any_mount_and_all_ranks_name_a_damaged_file(
-    four: Reports,
-) -> None:
-    assert all("mounts_and_damaged_files" in report for report in four)
+@pytest.mark.parametrize("name", ["refused_conversions", "other_saves", "mounts_and_damaged_files"])
+@needs("{name}")
+def test_no_conversion_save_or_resume_damages_a_tag(four: Reports, name: str) -> None:
+    """These checks assert on the ranks, and report that they have ended."""
+    assert all(name in report for report in four)

@@ -154,7 +154,7 @@ def test_methods_see_the_whole_model(four: Reports, name: str, stage: int) -> No
 
 
 @engine
-@pytest.mark.parametrize("stage", ["1", "2", "3"])
+@pytest.mark.parametrize("stage", ["0", "1", "2", "3"])
 @needs("shards_clip")
 def test_gradients_are_accumulated_and_clipped_in_each_replica(four: Reports, stage: str) -> None:
     path, _ = oracle(local_sgd(2), clip=0.1, parts=2)
@@ -197,12 +197,15 @@ def test_every_rank_resumes_with_the_same_bits(four: Reports, kind: str) -> None
 @engine
 @needs("shards_partly_trained")
 def test_partly_trained_models_of_several_groups_start_and_end_equal(four: Reports) -> None:
-    for kind in ("1-fp32", "2-bf16", "3-bf16", "3-fp32"):
-        found = [rank["shards_partly_trained"][kind] for rank in four]
+    """A rank gets the buffers of its counterpart in worker 0."""
+    for stage, dtype, size in four[0]["shards_partly_trained"]:
+        found = [rank["shards_partly_trained"][stage, dtype, size] for rank in four]
         assert all(rank["start"] == found[0]["start"] for rank in found)
         assert all(rank["after"] == found[0]["after"] for rank in found)
         assert found[0]["after"] != found[0]["start"]
         assert found[0]["after"][:42] == found[0]["start"][:42]
+        assert all(rank["deepspeed sees"] == rank["after"][42:] for rank in found)
+        assert [rank["buffer"] for rank in found] == [[1.0 + m % size] * 6 for m in range(4)]
         assert max(found[0]["distances"]) < 1e-6
 
 
@@ -229,6 +232,8 @@ def test_engines_of_other_replicas_do_not_meet(four: Reports) -> None:
         torch.testing.assert_close(rank["every"], rank["own"], rtol=1e-5, atol=1e-6)
         assert rank["refused"][0] == "ValueError"
         assert "replica_size is 3, and the job has 4 ranks" in rank["refused"][1]
+        assert rank["no consensus"][0] == "TypeError"
+        assert "initialize" in rank["no consensus"][1]
     assert sorted(i for rank in found for i in rank["seen"]) == list(range(32))
 
 

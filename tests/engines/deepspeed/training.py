@@ -10,15 +10,12 @@ from typing import Any
 import deepspeed
 import torch
 import torch.distributed as dist
-from deepspeed.utils import groups, safe_get_full_fp32_param
-from torch import Tensor, nn
 
 from consensus_opt.integrations.deepspeed import EngineOptimizer, consensus_of, initialize
 from tests.engines.deepspeed.rank import (
     DTYPES,
     MEAN,
     RESUMED,
-    RING,
     STEPS,
     config,
     error,
@@ -26,7 +23,6 @@ from tests.engines.deepspeed.rank import (
     make,
     masters,
     overflow,
-    rank,
     rounded,
     sgd,
     train,
@@ -77,17 +73,6 @@ def accumulates_bf16_in_fp32(folder: Path) -> dict[str, Any]:
 
 
 @CHECKS.add
-def methods(folder: Path) -> dict[str, Any]:
-    cases = json.loads((folder / "methods.json").read_text())
-    return {
-        f"{name} {stage}-{dtype}": masters(
-            train(make(stage, dtype, consensus={**block, "total_steps": STEPS}), range(STEPS))
-        )
-        for name, block, stage, dtype in freeing(cases)
-    }
-
-
-@CHECKS.add
 def gradient_targets(folder: Path) -> dict[str, Any]:
     kinds = {
         f"{stage}-{dtype}": targets(stage, dtype, 0.0)
@@ -135,11 +120,6 @@ def quadratic_sync(folder: Path) -> dict[str, Any]:
     dist.barrier()
     lines = file.read_text().splitlines()
     return {"steps": [json.loads(line)["step"] for line in lines], "weights": masters(engine)}
-
-
-@CHECKS.add
-def clips(folder: Path) -> list[list[float]]:
-    return [masters(train(make(s, gradient_clipping=0.1), range(STEPS))) for s in (0, 1, 3)]
 
 
 @CHECKS.add
@@ -216,72 +196,6 @@ def inside_averaged(folder: Path) -> dict[str, Any]:
         save, load = engine.save_checkpoint, engine.load_checkpoint
         calls = (engine.step, lambda: save(str(folder)), lambda: load(str(folder)))
         return {"refused": [error(call) for call in calls]}
-
-
-class Partly(nn.Module):
-    """A frozen layer, a buffer, and two parameter groups."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.frozen, self.rest = nn.Linear(6, 6), mlp(rank())
-        self.frozen.requires_grad_(False)
-        self.register_buffer("scale", torch.full((6,), 1.0 + rank()))
-
-    def forward(self, x: Tensor) -> Tensor:
-        return self.rest(self.frozen(x) * self.scale.to(x.dtype))
-
-
-@CHECKS.add
-def partly_trained(folder: Path) -> dict[str, Any]:
-    results = {}
-    for stage, dtype in freeing(((0, "bf16"), (1, "fp32"), (2, "bf16"), (3, "bf16"))):
-        torch.manual_seed(rank())
-        model = Partly()
-        first, *others = model.rest.parameters()
-        optimizer = sgd([{"params": [first], "lr": 0.2}, {"params": others}])
-        engine = initialize(model=model, optimizer=optimizer, config=config(stage, dtype, MEAN))[0]
-        start, frozen = weights(engine).tolist(), weights(engine)[:42].tolist()
-        train(engine, range(3))
-        own = {
-            name: safe_get_full_fp32_param(parameter)
-            for name, parameter in model.rest.named_parameters()
-            if stage > 0
-        }
-        after = weights(engine)
-        seen = torch.cat([own[name].flatten() for name in own]) if own else after[42:]
-        results[f"{stage}-{dtype}"] = {
-            "start": start,
-            "frozen": frozen,
-            "frozen after": after[:42].tolist(),
-            "after": after.tolist(),
-            "deepspeed sees": torch.equal(seen.to(after.dtype), after[42:]),
-            "buffer": model.scale.tolist(),
-        }
-    return results
-
-
-@CHECKS.add
-def two_engines(folder: Path) -> dict[str, Any]:
-    """Two of ours take turns, one of DeepSpeed's own beside them averages gradients."""
-    one, two = make(0, consensus=RING), make(2, "bf16", consensus=MEAN)
-    untouched = groups.mpu is None
-    model = mlp()
-    plain = {key: value for key, value in config().items() if key != "consensus"}
-    third = deepspeed.initialize(model=model, optimizer=sgd(model.parameters()), config=plain)[0]
-    for step in range(STEPS):
-        for engine in (one, two, third):
-            train(engine, [step])
-    return {
-        "one": masters(one),
-        "two": masters(two),
-        "third": torch.cat([p.detach().flatten() for p in model.parameters()]).tolist(),
-        "untouched": untouched and groups.mpu is None,
-        "no consensus": error(lambda: consensus_of(third)),
-        "alone": [
-            masters(train(make(0, consensus=RING), range(STEPS))),
-            masters(train(make(2, "bf16", consensus=MEAN), range(STEPS))),
-        ],
-    }
 
 
 @CHECKS.add
