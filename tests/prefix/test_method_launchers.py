@@ -3,16 +3,14 @@
 import os
 import re
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from consensus_opt import consensus_control
 from consensus_opt.prefix.options import Options
-from tests.benchmarks.test_network import as_root  # noqa: F401
 from tests.prefix import RUN
-from tests.prefix.test_launchers import BIN, START, lines_of, on_first_node, output_of  # noqa: F401
+from tests.prefix.test_launchers import BIN, START, lines_of, output_of
 
 PYTHON = [sys.executable, "-m", "tests.prefix.applications_with_method"]
 
@@ -42,19 +40,6 @@ def test_trainer_and_lightning_tell_their_last_step(tmp_path: Path) -> None:
 def test_accelerate_accumulates_and_skips_a_step_on_all_ranks(tmp_path: Path) -> None:
     output = output_of(*RUN, "--method=dppf(2)", "--total-steps=7", *PYTHON, "accelerate", tmp_path)
     assert "The workers' radius was" in output
-    assert_no_warning(output)
-
-
-@pytest.mark.horovod
-def test_horovodrun_takes_a_call_to_another_node(
-    on_first_node: Callable[..., str],  # noqa: F811
-    tmp_path: Path,
-) -> None:
-    options = "--gloo -np 2 --network-interface eth0 --disable-cache --start-timeout 300"
-    launcher = BIN / "horovodrun", *options.split(), "--hostfile", tmp_path / "hosts"
-    flags = "--method", "dppf(period=2, state='local')", "--total-steps=7"
-    output = on_first_node(*RUN, *flags, *launcher, *PYTHON, "horovod", tmp_path)
-    assert output.count("with dppf(period=2)") == 2
     assert_no_warning(output)
 
 

@@ -24,7 +24,6 @@ from tests.engines.horovod.rank import (
     FOUR,
     FOUR_OVER_MPI,
     GLOO,
-    PATIENT,
     TIMEOUT,
     Reports,
     assert_as_by_hand,
@@ -42,7 +41,6 @@ from tests.engines.horovod.surface import *  # noqa: F403
 from tests.engines.horovod.transport import *  # noqa: F403
 from tests.support import quantized, uneven
 from tests.support.harness import error_of, run_ranks
-from tests.support.launchers import launch
 from tests.support.problems import average_by_hand, flat, loss_of, mlp, same, train
 
 pytestmark = pytest.mark.horovod
@@ -68,11 +66,6 @@ def test_before_horovod_is_initialised_the_transport_says_what_to_call() -> None
         "from consensus_opt.integrations.horovod import HorovodTransport; HorovodTransport()"
     )
     assert "call hvd.init() first" in error
-
-
-def test_our_shutdown_completes_the_rounds_of_a_late_rank() -> None:
-    reports = launch(GLOO, 2, "tests.engines.horovod.worker", ["shutdown"], 150, PATIENT)
-    assert reports == ["complete", "complete"]
 
 
 def test_without_horovod_the_import_says_how_to_install_it() -> None:

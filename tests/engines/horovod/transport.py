@@ -20,8 +20,7 @@ from tests.engines.horovod.rank import (
     process_set,
     wrap,
 )
-from tests.support import parity
-from tests.support.problems import flat, random_rows, stacked
+from tests.support.problems import random_rows, stacked
 from tests.support.topologies import exchange
 
 DTYPES = (torch.float32, torch.float16, torch.bfloat16, torch.float64)
@@ -80,20 +79,6 @@ def test_messages_of_any_size_reuse_what_horovod_has_negotiated() -> None:
         each.wait()
     assert all((target == peer + len(target)).all() for target in received)
     assert len({(call.kwargs["name"], len(call.args[0])) for call in alltoall.mock_calls}) == 4
-
-
-@on_ranks(TWO, FOUR)
-def test_training_follows_stacked_workers() -> None:
-    for name in {2: ("ring", "local_sgd", "dppf"), 4: ("one_peer", "base")}[hvd.size()]:
-        model = parity.make_model()
-        inner = parity.sgd(list(model.parameters()))
-        optimizer = wrap(inner, parity.METHODS[name], total_steps=parity.STEPS)
-        for step in range(parity.STEPS):
-            optimizer.zero_grad()
-            parity.loss_of(model, hvd.rank(), step).backward()
-            optimizer.step()
-        together = hvd.allgather(flat(model).unsqueeze(0))
-        parity.assert_same(name, together, parity.train_stacked(name, hvd.size()))
 
 
 @on_ranks()

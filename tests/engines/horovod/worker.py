@@ -110,10 +110,5 @@ def end_on_rank_1(how: str) -> None:
 if __name__ == "__main__":
     if sys.argv[1] in ("exit", "raise"):
         end_on_rank_1(sys.argv[1])
-    elif sys.argv[1] == "shutdown":
-        hvd.init()
-        rank = hvd.rank()
-        end_with_our_shutdown()
-        report(rank, "complete")
     else:
         main(*sys.argv[1:])
