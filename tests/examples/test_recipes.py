@@ -101,7 +101,7 @@ def _evaluate(rank: int, command: list[str]) -> str:
     return run_with_tiny_model("evaluate", *command[2:])
 
 
-def test_the_flags_in_the_table_select_their_methods(runs: Path) -> None:
+def test_the_flags_in_the_table_select_their_methods_and_other_flags_a_default(runs: Path) -> None:
     page = (ROOT / "examples" / "README.md").read_text()
     listed = re.findall(r"^\| `(--method [a-z][^`]*|--baseline)`", page, re.M)
     of_the_last_row = (  # --method NAME --set KEY=VALUE
@@ -110,31 +110,21 @@ def test_the_flags_in_the_table_select_their_methods(runs: Path) -> None:
         "--method gossip_sgd --set topology=one_peer_exponential",
         "--method lsgd",
     )
-    flags = [each.split() for each in dict.fromkeys((*listed, *of_the_last_row))]
-    assert len(flags) == 11
-    run_ranks(2, _train_with_each, runs, flags, timeout=480)
-    for number, words in enumerate(flags):
+    expected = {flags: flags.split()[1:2] for flags in (*listed, *of_the_last_row)}
+    assert len(expected) == 11
+    expected |= {
+        "--recipe=resnet50": ["quantized_gradients"],
+        "--recipe=vit_short": ["controlled_streaming"],
+        "--set=bits=8": ["quantized_gradients"],
+        "--set=tolerance=2": ["controlled_streaming"],
+        "--period=2": ["local_sgd"],
+    }
+    run_ranks(2, _train_with_each, runs, [flags.split() for flags in expected], timeout=720)
+    for number, methods in enumerate(expected.values()):
         assert (runs / str(number) / "model.pt").exists()
         files = (runs / str(number)).glob("rounds-0.jsonl")
         found = [json.loads(file.read_text().splitlines()[-1])["method"] for file in files]
-        assert found == words[1:2]
-
-
-def test_the_default_method_follows_the_recipe_and_the_other_flags(
-    runs: Path, tmp_path: Path
-) -> None:
-    expected = {
-        "--recipe=resnet50": "quantized_gradients",
-        "--recipe=vit_short": "controlled_streaming",
-        "--set=bits=8": "quantized_gradients",
-        "--set=tolerance=2": "controlled_streaming",
-        "--period=2": "local_sgd",
-    }
-    (tmp_path / "images").symlink_to(runs / "images")
-    run_ranks(2, _train_with_each, tmp_path, [[flag] for flag in expected], timeout=480)
-    for number, method in enumerate(expected.values()):
-        records = (tmp_path / str(number) / "rounds-0.jsonl").read_text().splitlines()
-        assert json.loads(records[-1])["method"] == method
+        assert found == methods
 
 
 def _train_in_short_epochs(rank: int, images: Path, folder: Path) -> None:

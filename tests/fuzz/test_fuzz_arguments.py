@@ -2,11 +2,10 @@
 
 import contextlib
 import io
-import math
 
 import hypothesis.strategies as st
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 
 from consensus_opt import Every, PostLocal, QuadraticSync
 from consensus_opt.cli import main
@@ -30,6 +29,7 @@ POSITIVE = st.floats(min_value=0, exclude_min=True, allow_infinity=False)
 
 
 @examples(200)
+@example(1.0, 1, 1e-200, 0, None)  # the longest period is finite
 @given(POSITIVE, ANY, st.floats(), st.integers(0, 10**6), st.one_of(st.none(), ANY))
 def test_a_period_set_by_any_learning_rate_ends_later(
     coefficient: float, least: int, lr: float, step: int, total: int | None
@@ -79,7 +79,3 @@ def test_no_command_line_ends_in_a_traceback(words: list[str]) -> None:
         except SystemExit as stop:
             status = int(stop.code or 0)
     assert status in (0, 2)
-
-
-def test_the_longest_period_is_finite() -> None:
-    assert math.isfinite(QuadraticSync(1.0, 1).next_round(0, 1e-200, None))

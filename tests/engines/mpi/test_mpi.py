@@ -117,15 +117,13 @@ def test_streaming_translates_adamw_and_resumes(four: Results) -> None:
     streamed.assert_linear(four["streams"])
 
 
-@pytest.mark.parametrize("name", ["workers_of_two_ranks", "ranks_mapped_by_node"])
+@pytest.mark.parametrize(
+    "name",
+    ["workers_of_two_ranks", "ranks_mapped_by_node", "quantized_gradients_follow_their_reference"],
+)
 @needs("{name}")
-def test_replica_size_follows_a_plain_loop(four: Results, name: str) -> None:
+def test_training_follows_a_plain_loop(four: Results, name: str) -> None:
     assert four[name] == [None] * 4  # the ranks assert
-
-
-@needs("quantized_gradients_follow_their_reference")
-def test_quantized_gradients_follow_their_reference(four: Results) -> None:
-    assert four["quantized_gradients_follow_their_reference"] == [None] * 4  # the ranks assert
 
 
 @needs("operations_of_a_step")
