@@ -26,7 +26,7 @@ from torch.optim.swa_utils import update_bn
 from consensus_opt.errors import integer, positive
 from consensus_opt.optimizer.consensus_optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers
-from consensus_opt.optimizer.mean_model.scaling import Scaling
+from consensus_opt.optimizer.mean_model.scaling import layer_sizes, scaled
 from consensus_opt.optimizer.mean_model.snapshot import Snapshot
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.transport import Transport, total
@@ -293,7 +293,7 @@ class _Mean:
         self, buffers: Buffers, normalize: bool | nn.Module, probe: Callable[[], Any] | None = None
     ) -> Iterator[_Mean]:
         """Load the mean model, clear gradients, and measure the workers' offsets from it."""
-        scaling = Scaling(self._optimizer, normalize, buffers) if normalize else None
+        sizes = layer_sizes(self._optimizer, normalize, buffers) if normalize else None
         offset = self._offset() if probe is None else []
         models = self._optimizer.models
         with ExitStack() as restored, torch.no_grad():
@@ -314,18 +314,19 @@ class _Mean:
                 offset = self._offset()
                 snapshot.restore()
                 self._optimizer.workers.context.refresh()
-            if scaling is not None:
-                offset = self._scale(scaling, offset)
+            if sizes is not None:
+                offset = self._scale(sizes, offset)
                 self._optimizer.mean_model.recompute(buffers)
             self.norm = float(self._length(self._centre).flatten()[0])
             self.radii = self._length(offset)
             self.directions = self._normalised(offset)
             yield self
 
-    def _scale(self, scaling: Scaling, offset: Rows) -> Rows:
+    def _scale(self, sizes: list[list[int]], offset: Rows) -> Rows:
         """Load the scaled mean model, and return the offsets of the scaled workers from it."""
-        own = scaling.of(list(map(torch.add, self._centre, offset, strict=True)))
-        self._centre = scaling.of(self._centre)
+        workers = self._optimizer.workers
+        own = scaled(workers, list(map(torch.add, self._centre, offset, strict=True)), sizes)
+        self._centre = scaled(workers, self._centre, sizes)
         self._load()
         self._settings["normalize"] = True
         return list(map(torch.sub, own, self._centre, strict=True))

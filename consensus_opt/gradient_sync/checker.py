@@ -1,8 +1,8 @@
 """Connects an optimizer or a hook to the comparisons of identical workers in ``comparison.py``."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Protocol
+from typing import Any
 from weakref import WeakSet
 
 import torch
@@ -16,20 +16,6 @@ from consensus_opt.transports.tensors import is_capturing
 from consensus_opt.transports.transport import SoloTransport, Transport
 
 
-class _Comparison(Protocol):
-    """What an optimizer's step needs of a ``Comparison``."""
-
-    number: int
-    has_loaded: bool
-
-    @property
-    def awaited(self) -> Sequence[Tensor]: ...
-
-    def stand_in_for_replay(self) -> None: ...
-
-    def compute(self) -> None: ...
-
-
 class Checker:
     """What an optimizer or a hook tells the comparisons of its exchange.
 
@@ -41,7 +27,7 @@ class Checker:
         names: The names of parameters by their ``id``, in the order of the model.
         stored_values: Returns the tensors that hold a parameter's values on this rank, for those
             parameters that an engine shards itself, or for which it keeps master weights.
-        comparisons: One for each source of buckets, such as each DDP.
+        comparisons: A ``Comparison`` for each source of buckets, such as each DDP.
         request: The number of the survey for which this rank's ``auto()`` asks, or 0.
         granted: The highest request in the latest pass, if all ranks had data in it.
         is_urgent: Whether each step without a survey may be dear, so that no message is left out.
@@ -61,7 +47,7 @@ class Checker:
         self.step = 1
         self.names: dict[int, str] = {}
         self.stored_values: Callable[[], Mapping[Tensor, list[Tensor]]] = dict
-        self.comparisons: WeakSet[_Comparison] = WeakSet()
+        self.comparisons: WeakSet[Any] = WeakSet()
 
     def turn_on(self, log: RunLog, transport: Transport, shards: Transport) -> None:
         """Compare the ranks that these transports connect, and report to this log."""
@@ -71,10 +57,6 @@ class Checker:
         self.inside = inside[0] if inside else SoloTransport()
         self.across = across
         self.is_on = self.inside.size * across.size > 1
-
-    def note_load(self) -> None:
-        for comparison in self.comparisons:
-            comparison.has_loaded = True
 
     def with_times(self, record: RoundRecord, device: torch.device) -> RoundRecord:
         """End a step; add the workers' times and the wait in the script's calls to its record."""

@@ -142,7 +142,8 @@ class GradientSteps(Keeper):
         checker.names |= {id(p): name for name, p in context.inventory.named(parameters).items()}
 
     def note_load(self) -> None:
-        self.exchange.checker.note_load()
+        for comparison in self.exchange.checker.comparisons:
+            comparison.has_loaded = True
 
     def start_values(self, untrained: list[Tensor]) -> list[Tensor]:
         """Return the tensors to broadcast, without those that the plain library keeps local."""

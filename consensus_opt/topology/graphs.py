@@ -64,13 +64,11 @@ class Undirected(Topology):
     """One fixed undirected graph with Metropolis-Hastings weights w_ij = 1/(1 + max(d_i, d_j))."""
 
     def _matrix(self, n: int, phase: int) -> MixingMatrix:
-        graph = self._graph(n)
-        nodes = sorted(graph)
-        ranks = {node: rank for rank, node in enumerate(nodes)}
-        peers = [[ranks[peer] for peer in graph.neighbors(node) if peer != node] for node in nodes]
+        graph = nx.convert_node_labels_to_integers(self._graph(n), ordering="sorted")
+        peers = [set(graph[rank]) - {rank} for rank in range(n)]
         links = ((i, j) for i, own in enumerate(peers) for j in own)
         weighted = ((i, j, 1 / (1 + max(len(peers[i]), len(peers[j])))) for i, j in links)
-        return _from_links(len(nodes), weighted)
+        return _from_links(n, weighted)
 
     @abstractmethod
     def _graph(self, n: int) -> nx.Graph:

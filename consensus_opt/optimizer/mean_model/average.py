@@ -254,11 +254,7 @@ class MeanModel:
         """Return the trained parameters and the others, as far as workers differ; collective."""
         levels = self.keeper.context.transport.levels()
         found = [untrained[name] for name in common(levels, untrained)] if untrained else []
-        return self._differing([*self._trained(), *found], levels)
-
-    def _differing(self, tensors: Sequence[Tensor], levels: Sequence[Transport]) -> list[Tensor]:
-        """Return the tensors that are not bitwise identical on these ranks; a collective call."""
-        return differing(tensors, levels, self.keeper.context.shards)
+        return differing([*self._trained(), *found], levels, self.keeper.context.shards)
 
     @torch.no_grad()
     def _average(
@@ -282,7 +278,7 @@ class MeanModel:
             others = set() if self.other_buffers == "mean" else without_statistics(self.models)
             if self.other_buffers == "local":
                 found = [each for each in found if id(each) not in others]
-            unequal = self._differing(found, ranks)
+            unequal = differing(found, ranks, context.shards)
             unequal = without_nan(context, unequal, ranks)
             if self.keeper.state.clock and not others:
                 warn_of_learning(context, unequal)
@@ -299,7 +295,7 @@ class MeanModel:
     def _average_again(self) -> None:
         context = self.keeper.context
         with context.guard.hold():
-            unequal = self._differing(self._trained(), context.transport.levels())
+            unequal = differing(self._trained(), context.transport.levels(), context.shards)
             if unequal:
                 self._mean(unequal, [context.transport])
                 context.refresh()
@@ -314,7 +310,7 @@ class MeanModel:
         names = [name for name, tensor in held.items() if id(tensor) in context.inventory.foreign]
         with context.guard.hold():
             shared = context.inventory.named(held[name] for name in common(levels, names))
-            unequal = self._differing([p for p in shared.values() if has_mean(p)], levels)
+            unequal = differing([p for p in shared.values() if has_mean(p)], levels, context.shards)
             copies = {id(p): p.detach().clone() for p in unequal}
             self._mean(list(copies.values()), [context.transport])
         state.update({name: copies[id(held[name])] for name in names if id(held[name]) in copies})

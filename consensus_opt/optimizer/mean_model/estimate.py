@@ -12,7 +12,6 @@ always get the exact mean.
 
 from collections.abc import Sequence
 from itertools import compress
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -31,20 +30,6 @@ _SAMPLE = 256
 _GOOD_ENOUGH = 0.5
 """Fewer bits than the most have to leave at most this share of the workers' distance as error."""
 _FULL_BITS = 32
-
-
-class _Errors(NamedTuple):
-    """How far an estimate is from the mean, for each tensor.
-
-    Attributes:
-        error: The mean square of its error.
-        distance: The same of the workers themselves.
-        is_accurate: Whether it is closer to the mean than the workers are, and keeps zeros.
-    """
-
-    error: Tensor
-    distance: Tensor
-    is_accurate: Tensor
 
 
 @torch.inference_mode(False)  # a loaded reference may move to the GPU here, and rounds write it
@@ -96,9 +81,8 @@ def _cheapest_bits(workers: Tensor, reference: Tensor, sizes: Tensor) -> int:
     """Return the bits that send the fewest bytes, with the tensors that would fail; 0 for fp32."""
     costs = {0: _FULL_BITS * float(sizes.sum())}
     for bits in range(1, MAX_BITS + 1):
-        found = _errors(workers, _rehearsal(workers, reference, bits))
-        kept = found.is_accurate
-        error, distance = (each[kept] @ sizes[kept] for each in (found.error, found.distance))
+        errors, distances, kept = _errors(workers, _rehearsal(workers, reference, bits))
+        error, distance = (each[kept] @ sizes[kept] for each in (errors, distances))
         if bits == MAX_BITS or error <= _GOOD_ENOUGH**2 * distance:
             costs[bits] = bits * float(sizes.sum()) + _FULL_BITS * float(sizes[~kept].sum())
     return min(costs, key=costs.__getitem__)
@@ -115,14 +99,17 @@ def _rehearsal(workers: Tensor, reference: Tensor, bits: int) -> Tensor:
     return estimate[0].view_as(reference)
 
 
-def _errors(workers: Tensor, estimate: Tensor) -> _Errors:
-    """Compare the sample of an estimate with those of all workers."""
+def _errors(workers: Tensor, estimate: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    """Compare the sample of an estimate with those of all workers, for each tensor.
+
+    Return the mean square of its error, the same of the workers, and whether it is accurate.
+    """
     workers = workers.double()
     mean = workers.mean(0)
     error = (estimate - mean).square().mean(-1)
     distance = (workers - mean).square().mean((0, -1))
     keeps_zeros = ((workers != 0).any(0) | (estimate == 0)).all(-1)
-    return _Errors(error, distance, (error <= distance) & keeps_zeros)
+    return error, distance, (error <= distance) & keeps_zeros
 
 
 def _check(
@@ -133,7 +120,8 @@ def _check(
     Infinite values are not sent, so a tensor that has some fails.
     """
     is_finite = torch.stack([row.sum(dtype=torch.float32).isfinite().cpu() for row in x.rows])
-    verdicts = (_errors(workers, _first_sample(estimates)).is_accurate & is_finite).tolist()
+    *_, is_accurate = _errors(workers, _first_sample(estimates))
+    verdicts = (is_accurate & is_finite).tolist()
     for level in transport.levels():
         of_ranks = gather_numbers(level, verdicts)
         verdicts = of_ranks.all(0).tolist()

@@ -11,60 +11,54 @@ from consensus_opt.transports.raise_on_all_ranks import check_equally_many
 from consensus_opt.transports.transport import total
 
 
-class Scaling:
-    """Knows where the layers lie in the parameters of a round.
+def layer_sizes(optimizer: Any, normalize: bool | nn.Module, buffers: Buffers) -> list[list[int]]:
+    """Return the sizes of the layers in each parameter of a round.
 
     ``normalize`` is True if each parameter is a layer, or the model whose layers lie in a single
     one. ``buffers`` are those of the mean model.
     """
-
-    def __init__(self, optimizer: Any, normalize: bool | nn.Module, buffers: Buffers) -> None:
-        self._optimizer = optimizer
-        self._sizes = self._sizes_of_layers(normalize)
-        if any(map(batch_norms, optimizer.models)) and not isinstance(buffers, Recompute):
+    if any(map(batch_norms, optimizer.models)) and not isinstance(buffers, Recompute):
+        raise ValueError(
+            f"normalize scales the layers, and with buffers={buffers!r} BatchNorm would keep "
+            "the statistics of the unscaled ones; write buffers=Recompute(loader)"
+        )
+    workers = optimizer.workers
+    widths = [row.shape[-1] for row in workers.parameters().rows]
+    if isinstance(normalize, nn.Module):
+        sizes = _trained_sizes(normalize.parameters())
+        if widths != [sum(sizes)]:
             raise ValueError(
-                f"normalize scales the layers, and with buffers={buffers!r} BatchNorm would keep "
-                "the statistics of the unscaled ones; write buffers=Recompute(loader)"
+                f"normalize is a model of {sum(sizes)} trained values, and the optimizer has "
+                f"{sum(widths)} in {len(widths)} tensors; a model is for a Simulation of it. "
+                "Write normalize=True"
             )
+        return [sizes]
+    if workers.context.transport.batch and len(widths) == 1:
+        raise ValueError(
+            "normalize is True, and all layers of these stacked workers lie in one tensor; "
+            "write normalize=simulation.model"
+        )
+    weights = sorted(_trained_sizes(workers.engine.weights()))
+    if weights and weights != sorted(_trained_sizes(workers.engine.parameters())):
+        raise ValueError(
+            "normalize needs a tensor for each layer, and the optimizer holds flat copies of "
+            "them, as under ZeRO; leave normalize out, or measure in a job without them"
+        )
+    return [[width] for width in widths]
 
-    def _sizes_of_layers(self, normalize: bool | nn.Module) -> list[list[int]]:
-        workers = self._optimizer.workers
-        widths = [row.shape[-1] for row in workers.parameters().rows]
-        if isinstance(normalize, nn.Module):
-            sizes = _trained_sizes(normalize.parameters())
-            if widths != [sum(sizes)]:
-                raise ValueError(
-                    f"normalize is a model of {sum(sizes)} trained values, and the optimizer has "
-                    f"{sum(widths)} in {len(widths)} tensors; a model is for a Simulation of it. "
-                    "Write normalize=True"
-                )
-            return [sizes]
-        if workers.context.transport.batch and len(widths) == 1:
-            raise ValueError(
-                "normalize is True, and all layers of these stacked workers lie in one tensor; "
-                "write normalize=simulation.model"
-            )
-        weights = sorted(_trained_sizes(workers.engine.weights()))
-        if weights and weights != sorted(_trained_sizes(workers.engine.parameters())):
-            raise ValueError(
-                "normalize needs a tensor for each layer, and the optimizer holds flat copies of "
-                "them, as under ZeRO; leave normalize out, or measure in a job without them"
-            )
-        return [[width] for width in widths]
 
-    def of(self, rows: Sequence[Tensor]) -> list[Tensor]:
-        """Return a copy of the rows in which each layer has norm 1, or 0 as before; collective."""
-        workers = self._optimizer.workers
-        uncounted = workers.parameters().uncounted
-        scaled = [row.clone() for row in rows]
-        views = (torch.split(row, self._sizes[i], -1) for i, row in enumerate(scaled))
-        layers = [(i, layer) for i, each in enumerate(views) for layer in each]
-        squares = [v.double().square().sum(-1).cpu() * (i not in uncounted) for i, v in layers]
-        check_equally_many(workers.shards, len(squares), "normalize")
-        norms = total(torch.stack(squares, -1), workers.shards).sqrt()
-        for (_, layer), norm in zip(layers, torch.split(norms, 1, -1), strict=True):
-            layer.div_(torch.where(norm > 0, norm, 1.0).to(layer.device))
-        return scaled
+def scaled(workers: Any, rows: Sequence[Tensor], sizes: list[list[int]]) -> list[Tensor]:
+    """Return a copy of the rows in which each layer has norm 1, or 0 as before; collective."""
+    uncounted = workers.parameters().uncounted
+    copies = [row.clone() for row in rows]
+    views = (torch.split(row, sizes[i], -1) for i, row in enumerate(copies))
+    layers = [(i, layer) for i, each in enumerate(views) for layer in each]
+    squares = [v.double().square().sum(-1).cpu() * (i not in uncounted) for i, v in layers]
+    check_equally_many(workers.shards, len(squares), "normalize")
+    norms = total(torch.stack(squares, -1), workers.shards).sqrt()
+    for (_, layer), norm in zip(layers, torch.split(norms, 1, -1), strict=True):
+        layer.div_(torch.where(norm > 0, norm, 1.0).to(layer.device))
+    return copies
 
 
 def _trained_sizes(tensors: Iterable[Tensor]) -> list[int]:
