@@ -3,6 +3,7 @@
 import re
 import time
 from collections.abc import Callable
+from concurrent.futures import wait
 from contextlib import suppress
 from functools import cache, partial
 from typing import Any
@@ -82,7 +83,8 @@ class LivenessCheck:
         self._run(self._report, _GRACE_SECONDS)
 
     def _run(self, call: Callable[[], None], seconds: float) -> bool:
-        return threads.call_within(seconds, call)
+        """Tell whether a call ends in time: a client blocks for ever if its store is stopped."""
+        return not wait([threads.start(call, "consensus-opt store call")], seconds).not_done
 
     def _report(self) -> None:
         with suppress(RuntimeError):
@@ -178,9 +180,6 @@ def _backend_fault(
         return ""
     rank = next(iter(faults or reasons))
     text = f"the backend failed on rank {transport.job_ranks[rank]}: {reasons[rank]}"
-    if named:
-        ranks = [transport.job_ranks[each] for each in named]
-        text += f". Ranks {ranks} have reported nothing since; look at their logs too"
     return f"{text}. {NCCL_ADVICE}" if "nccl" in reasons[rank].lower() else text
 
 

@@ -104,14 +104,11 @@ class GlooTransport(TorchTransport):
 
     def is_called(self) -> bool:
         """Tell whether another rank waits in a gather that this one has not begun."""
-        numbers: list[bytes] = []
-
-        def read() -> None:
-            with suppress(RuntimeError):  # the call in which this rank waits reports a dead rank
-                numbers.extend(self._calls.multi_get([str(rank) for rank in range(self.size)]))
-
-        threads.call_within(CONNECT_SECONDS, read)
-        return any(int(number) > self._gathers for number in numbers)
+        keys = [str(rank) for rank in range(self.size)]
+        numbers = threads.start(partial(self._calls.multi_get, keys), "consensus-opt store call")
+        with suppress(RuntimeError, TimeoutError):  # the call that waits reports a dead rank
+            return any(int(each) > self._gathers for each in numbers.result(CONNECT_SECONDS))
+        return False
 
     def _start_broadcast(self, data: Tensor, source: int) -> Pending:
         with self.naming():

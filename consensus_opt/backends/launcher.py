@@ -40,6 +40,12 @@ class Launcher(NamedTuple):
     local_size: str = ""
 
 
+def _with_prefix(name: str, prefix: str, mpi: bool) -> Launcher:
+    """Describe a launcher whose four variables begin alike, and have the usual endings."""
+    endings = "RANK", "SIZE", "LOCAL_RANK", "LOCAL_SIZE"
+    return Launcher(name, mpi, *(prefix + each for each in endings))
+
+
 UNSET = "unset RANK WORLD_SIZE LOCAL_RANK LOCAL_WORLD_SIZE LOCAL_SIZE"
 """The command that removes what a container, a pod or an outer launcher has exported."""
 _TASKS = "SLURM_STEP_NUM_TASKS"
@@ -51,28 +57,12 @@ _TORCHRUN = Launcher(
     "LOCAL_RANK",
     "LOCAL_WORLD_SIZE",
 )
-_HOROVODRUN = Launcher(
-    "horovodrun", False, "HOROVOD_RANK", "HOROVOD_SIZE", "HOROVOD_LOCAL_RANK", "HOROVOD_LOCAL_SIZE"
-)
+_HOROVODRUN = _with_prefix("horovodrun", "HOROVOD_", mpi=False)
 LAUNCHERS = (
     _TORCHRUN,
     _HOROVODRUN,
-    Launcher(
-        "mpirun of Open MPI",
-        True,
-        "OMPI_COMM_WORLD_RANK",
-        "OMPI_COMM_WORLD_SIZE",
-        "OMPI_COMM_WORLD_LOCAL_RANK",
-        "OMPI_COMM_WORLD_LOCAL_SIZE",
-    ),
-    Launcher(
-        "mpirun of MVAPICH",
-        True,
-        "MV2_COMM_WORLD_RANK",
-        "MV2_COMM_WORLD_SIZE",
-        "MV2_COMM_WORLD_LOCAL_RANK",
-        "MV2_COMM_WORLD_LOCAL_SIZE",
-    ),
+    _with_prefix("mpirun of Open MPI", "OMPI_COMM_WORLD_", mpi=True),
+    _with_prefix("mpirun of MVAPICH", "MV2_COMM_WORLD_", mpi=True),
     Launcher(
         "mpiexec of MPICH or Intel MPI",
         True,

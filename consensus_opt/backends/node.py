@@ -18,9 +18,7 @@ from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.failure_detection import NCCL_ADVICE, brief
 from consensus_opt.backends.gloo import GlooTransport
 from consensus_opt.backends.stores import LOOPBACK, machine, share_store, try_gloo
-from consensus_opt.transports import Pending
 from consensus_opt.transports.pipeline import is_in_background
-from consensus_opt.transports.point_to_point import Message
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 
 _DIST: Any = dist
@@ -92,9 +90,6 @@ class NodeTransport(GlooTransport):
         gather_numbers(self, [0])  # raises with the reason of a rank that has given up
         self.waits_on_device = True
         self._finalizer.detach()  # closing may block on other ranks
-
-    def _post(self, sends: Sequence[Message], receives: Sequence[Message]) -> Pending:
-        raise NotImplementedError("the ranks of a worker do not gossip; use the outer transport")
 
     def close_at_exit(self) -> None:
         """Let the others fail at once, also beside NCCL: an MPI process stays until all end."""

@@ -30,17 +30,6 @@ def start[Result](call: Callable[[], Result], name: str) -> Future[Result]:
     return outcome
 
 
-def call_within(seconds: float, call: Callable[[], None]) -> bool:
-    """Wait so long for a call in another thread, and tell whether it has ended.
-
-    That is for the calls of a store, whose client blocks for ever if the server is stopped.
-    """
-    thread = threading.Thread(target=call, name="consensus-opt store call", daemon=True)
-    thread.start()
-    thread.join(seconds)
-    return not thread.is_alive()
-
-
 def repeat[Owner](action: Callable[[Owner], None], owner: Owner, seconds: float, name: str) -> None:
     """Call ``action(owner)`` at this interval, until the owner is freed or the process exits.
 

@@ -1,7 +1,6 @@
 """Flat copies of gradients, which are averaged while the backward pass goes on."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -16,14 +15,6 @@ It gets the flat buffer, with complex values viewed as real ones, and a view for
 """
 
 
-class Layout(NamedTuple):
-    """The properties of a parameter's gradient that decide its place in a bucket."""
-
-    dtype: torch.dtype
-    device: torch.device
-    shape: torch.Size
-
-
 class Bucket:
     """A flat copy of gradients that have the same dtype and device.
 
@@ -33,9 +24,9 @@ class Bucket:
 
     @torch.inference_mode(False)
     def __init__(self, like: Sequence[Tensor]) -> None:
-        layout = _layout(like[0])
+        dtype, device = _kind(like[0])
         sizes = [each.numel() for each in like]
-        self._flat = torch.empty(sum(sizes), dtype=layout.dtype, device=layout.device)
+        self._flat = torch.empty(sum(sizes), dtype=dtype, device=device)
         # With the strides that gradients have, one kernel copies them all.
         self._views = [
             part.as_strided(each.shape, torch.empty_like(each, device="meta").stride())
@@ -72,7 +63,6 @@ class PredictedBucket(Bucket):
         super().__init__(parameters)
         self.parameters = parameters
         self.nbytes = sum(p.nbytes for p in parameters)
-        self._layouts = list(map(_layout, parameters))
         self._read: list[tuple[Tensor | None, int]] = []  # each gradient, with its version then
 
     def start(self, gradients: Sequence[Tensor | None], reduce: Reduce) -> None:
@@ -81,9 +71,10 @@ class PredictedBucket(Bucket):
 
     def still_current(self) -> Iterator[Tensor]:
         """Yield the parameters that, like their gradients, have not changed since ``start``."""
-        entries = zip(self.parameters, self._layouts, self._read, strict=True)
-        for p, layout, (gradient, read) in entries:
-            if p.grad is gradient and version(gradient) == read and _layout(p) == layout:
+        kind = self._flat.dtype, self._flat.device
+        for p, view, (gradient, read) in zip(self.parameters, self._views, self._read, strict=True):
+            fits = _kind(p) == kind and p.shape == view.shape
+            if fits and p.grad is gradient and version(gradient) == read:
                 yield p
 
     @torch.no_grad()
@@ -109,9 +100,8 @@ def fill[Key](
     """
     open_buckets: dict[object, tuple[list[Key], int]] = {}  # their keys, and their sizes
     for key, tensor in tensors.items():
-        layout = _layout(tensor)
-        kind = (layout.dtype, layout.device)
-        limit = min(most_bytes // layout.dtype.itemsize, most_values)
+        kind = dtype, _ = _kind(tensor)
+        limit = min(most_bytes // dtype.itemsize, most_values)
         # Removing and reinserting it keeps the open buckets in the order of their last tensors.
         keys, size = open_buckets.pop(kind, ([], 0))
         if keys and size + tensor.numel() > limit:
@@ -122,9 +112,10 @@ def fill[Key](
     yield from (keys for keys, _ in open_buckets.values())
 
 
-def _layout(parameter: Tensor) -> Layout:
+def _kind(parameter: Tensor) -> tuple[torch.dtype, torch.device]:
+    """Return the dtype and the device of a parameter's gradient."""
     grad_dtype = parameter.grad_dtype if parameter.is_leaf else None
-    return Layout(grad_dtype or parameter.dtype, parameter.device, parameter.shape)
+    return grad_dtype or parameter.dtype, parameter.device
 
 
 def _has_dense(parameter: Tensor) -> bool:
