@@ -1,13 +1,10 @@
 """The commands ``plan``, ``check`` and ``verify``, which prepare a training on a cluster."""
 
-import math
-
 import click
 
 from consensus_opt.backends import horovod_guards
 from consensus_opt.cli import advice, check, units
 from consensus_opt.cli.cluster import BASELINES, Cluster
-from consensus_opt.cli.link import PAUSE, Link
 from consensus_opt.optimizer.choices import Choices
 from consensus_opt.patching import patched
 from consensus_opt.verify import meeting
@@ -18,7 +15,8 @@ _MAX_NODES = 16_384
 _OPTIMIZER = click.option(
     "--optimizer",
     type=advice.optimizer_name,
-    help="Your optimizer: adam, sgd, muon, or a name such as lion.  [default: adam]",
+    default="adam",
+    help="Your optimizer: adam, sgd, muon, or a name such as lion.",
 )
 
 
@@ -43,7 +41,7 @@ def show_plan(
     bandwidth: float,
     latency: float,
     step_time: float,
-    optimizer: str | None,
+    optimizer: str,
     engine: str,
 ) -> None:
     """Compute a bound on each method's step, and show how to start the best.
@@ -70,7 +68,7 @@ def show_check(
     params: int | None,
     step_time: float | None,
     engine: str | None,
-    optimizer: str | None,
+    optimizer: str,
     timeout: float,
 ) -> None:
     """Check that a job's ranks connect, measure their link, and recommend a method.
@@ -88,17 +86,15 @@ def show_check(
     if bool(params) != bool(step_time):
         raise click.UsageError("A plan needs both --params and --step-time; give both or neither.")
     engine = engine or meeting.engine_of_launcher()
-    if (found := check.examine(engine, timeout, step_time or PAUSE)) is None:
+    if (found := check.examine(engine, timeout)) is None:
         return
-    link = found.link or Link(math.inf, 0.0)
-    measured = len(found.nodes), len(found.nodes[0]), link.bandwidth, link.latency
-    through_horovod = found.backend == horovod_guards.BACKEND
-    cluster = Cluster(*measured, engine, through_horovod)
-    if cluster.nodes == 1:
-        plan = advice.one_node(cluster)
+    if (link := found.link) is None:
+        plan = advice.one_node(engine)
     elif not found.has_equal_blocks():
         plan = "There is no plan for this layout of ranks: see the warning."
     elif params and step_time:
+        measured = len(found.nodes), len(found.nodes[0]), link.bandwidth, link.latency
+        cluster = Cluster(*measured, engine, found.backend == horovod_guards.BACKEND)
         plan = advice.advise(cluster, params, step_time, optimizer)
     else:
         plan = "To get a method recommended, add --params and --step-time."

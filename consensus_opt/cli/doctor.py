@@ -63,9 +63,6 @@ class Status(NamedTuple):
     state: str
     details: str
 
-    def describe(self) -> str:
-        return f"{self.package:<11} {self.state:<8} {self.details}"
-
 
 def examine(timeout: float) -> Iterator[Status]:
     """Check this node; each backend gets ``timeout`` seconds to load."""

@@ -75,7 +75,7 @@ def show_doctor(timeout: float) -> int:
     Only torch is required. The exit status is 1 if something that is installed does not load.
     """
     broken = False
-    for backend in doctor.examine(timeout):
-        click.echo(backend.describe())
-        broken |= backend.state == "broken"
+    for package, state, details in doctor.examine(timeout):
+        click.echo(f"{package:<11} {state:<8} {details}")
+        broken |= state == "broken"
     return int(broken)

@@ -1,10 +1,8 @@
 """The report's sentences: what ran, the findings, and what to change."""
 
-import re
 from collections.abc import Iterator
 from statistics import mode
-from textwrap import fill
-from typing import Any
+from textwrap import TextWrapper
 
 import numpy as np
 
@@ -15,17 +13,18 @@ from consensus_opt.cli.units import scaled
 from consensus_opt.rounds.monitoring.summary import advice_on_distance, measurement
 from consensus_opt.rounds.monitoring.wording import counted
 
-_WIDTH, _INDENT = 88, 11
+_INDENT = 11
+_WRAPPER = TextWrapper(
+    88, subsequent_indent=" " * _INDENT, break_on_hyphens=False, break_long_words=False
+)
 
 
 def title(run: Run) -> str:
-    """Return the method and its workers."""
+    """Return the last method and its workers."""
     if not run.method:
         return "An earlier release's run"
-    workers, size = run.rounds["workers"], run.rounds["ranks_per_worker"][-1]
-    who = counted(np.nanmax(workers), "simulated worker" if run.is_simulated else "worker")
-    if np.nanmin(workers) < np.nanmax(workers):
-        who = f"{np.nanmin(workers):,.0f} to {who}"
+    workers, size = run.rounds["workers"][-1], run.rounds["ranks_per_worker"][-1]
+    who = counted(workers, "simulated worker" if run.is_simulated else "worker")
     return f"{run.method}, {who}" + f" of {size:.0f} ranks" * bool(size > 1)
 
 
@@ -46,11 +45,7 @@ def report(run: Run, notes: list[str]) -> str:
 
 
 def _paragraph(topic: str, text: str) -> str:
-    first, others = f"{topic}:".ljust(_INDENT), " " * _INDENT
-    unbroken: dict[str, Any] = {"break_on_hyphens": False, "break_long_words": False}
-    text = re.sub(r"(?<=\d) (?=[munkMGT]?[sB]\b)", "\0", text)  # a number stays with its unit
-    lines = fill(text, _WIDTH, initial_indent=first, subsequent_indent=others, **unbroken)
-    return lines.replace("\0", " ")
+    return _WRAPPER.fill(f"{topic}:".ljust(_INDENT) + text)
 
 
 def _summary(run: Run) -> str:

@@ -1,7 +1,7 @@
 """How long the ranks waited, and for what: a straggler, or the exchanges themselves.
 
 The two call for different changes. A straggler waits for nobody, so its waiting is that for the
-exchanges; without its records, the difference of the step times is subtracted from another rank's.
+exchanges; from another rank's, the difference of the step times is subtracted.
 """
 
 import math
@@ -22,7 +22,6 @@ _MUCH = 0.1
 """The share of the time from which waiting calls for a change."""
 _ENOUGH = 5
 """Fewer rounds call for no change."""
-_AMONG_NEIGHBOURS = "gossip_sgd", "consensus_control"
 
 
 def times(table: Table) -> tuple[NDArray[Any], NDArray[Any]]:
@@ -57,26 +56,15 @@ def findings(run: Run) -> list[Finding]:
     text = f"Waiting took {percent(shares[least])} of the time on {least}"
     text += f", and up to {percent(shares[others[-1]])} on {others[-1]}." if others else "."
     advice = ""
-    if (share := _for_exchanges(run, slow)) >= _MUCH and len(run.rounds) >= _ENOUGH:
+    if (share := _for_exchanges(run)) >= _MUCH and len(run.rounds) >= _ENOUGH:
         remedy = "" if run.is_auto else "auto() fits the method to the link, and "
         advice = f"Waiting for exchanges takes {percent(share)} of the time; {remedy}{LINK_REMEDY}."
-        if not _sees_all(run):
-            advice = (
-                "Record and give the files of all ranks. Gossip compares only neighbours, so these "
-                "files cannot tell a slow link from a straggler further away."
-            )
     return [Finding("Waiting", text, advice), _stragglers(run, slow)]
 
 
 def _share(table: Table) -> float:
     idle, seconds = times(table)
     return min(1.0, float(idle.sum() / seconds.sum())) if seconds.any() else math.inf
-
-
-def _sees_all(run: Run) -> bool:
-    """Tell whether the step times are those of all workers, and not only of some neighbours."""
-    workers = run.rounds["workers"][-1]
-    return run.method not in _AMONG_NEIGHBOURS or len(run.ranks) >= workers or workers <= 3
 
 
 def is_of_any(table: Table, workers: Collection[int]) -> bool:
@@ -88,15 +76,14 @@ def _writers(table: Table) -> Column:
     return np.asarray(table["rank"] // table["ranks_per_worker"])
 
 
-def _for_exchanges(run: Run, slow: dict[int, str]) -> float:
+def _for_exchanges(run: Run) -> float:
     """Return the share of the time in waiting that uneven step times do not explain."""
-    tables = list(run.ranks.values())
     shares = []
-    own = [table for table in tables if is_of_any(table, slow)]
-    for table in own or tables:
+    for table in run.ranks.values():
         idle, seconds = times(table)
-        behind = np.nan_to_num(steps_of(table) * (table["slowest_step"] - table["fastest_step"]))
-        behind[(_writers(table) == table["slowest_rank"]) | (seconds == 0)] = 0
+        rounds = run.rounds[np.searchsorted(run.rounds["round"], table["round"])]
+        behind = np.nan_to_num(steps_of(table) * (rounds["slowest_step"] - rounds["fastest_step"]))
+        behind[(_writers(table) == rounds["slowest_rank"]) | (seconds == 0)] = 0
         rest = max(0.0, idle.sum() - behind.sum())
         shares.append(rest / seconds.sum() if seconds.any() else 0.0)
     return min(1.0, float(np.median(shares)))
@@ -104,8 +91,7 @@ def _for_exchanges(run: Run, slow: dict[int, str]) -> float:
 
 def _stragglers(run: Run, slow: dict[int, str]) -> Finding:
     if not slow:
-        among = "" if _sees_all(run) else " among the neighbours"
-        return Finding("Straggler", f"These rounds show none{among}.")
+        return Finding("Straggler", "These rounds show none.")
     others = [_share(table) for table in run.ranks.values() if not is_of_any(table, slow)]
     is_harmless = bool(others) and max(others) < _MUCH  # as in rounds by time
     advice = "" if is_harmless else "Speed up or replace the slow machine; the others wait for it."

@@ -61,7 +61,7 @@ def test_the_simplest_fast_option_is_recommended(where: Cluster, verdict: str) -
     assert ("DDP" in shown) == (where.engine == "torch")
 
 
-def said(where: Cluster, optimizer: str | None = None) -> str:
+def said(where: Cluster, optimizer: str = "adam") -> str:
     return " ".join(advise(where, PARAMS, 1.0, optimizer).split())
 
 
