@@ -5,7 +5,6 @@ see the same bits, close to the workers' mean, and export what they evaluate. Lo
 change the training.
 """
 
-import gc
 from typing import NamedTuple
 
 import torch
@@ -28,20 +27,16 @@ _LARGEST_LAG = 2.5
 Simulations of 2 to 64 workers reach 1.2, and a model that never moves ends at 3 or more.
 """
 
-
-class _Look(NamedTuple):
-    """The flattened tensors that an evaluation has used and that an export holds, by name."""
-
-    evaluated: dict[str, Tensor]
-    exported: dict[str, Tensor]
+type _Looks = dict[tuple[str, int], tuple[Tensor, Tensor]]
+"""By name and step, the flattened tensor that an evaluation has used, and the exported one."""
 
 
 class _Run(NamedTuple):
-    """The weights of each layer and BatchNorm's statistics in all steps, and the looks by step."""
+    """The weights of each layer and BatchNorm's statistics in all steps, and the looks."""
 
     history: list[Tensor]
     statistics: Tensor
-    looks: dict[int, _Look]
+    looks: _Looks
 
 
 def check(job: VerifyJob, kind: type[Script]) -> str:
@@ -50,13 +45,8 @@ def check(job: VerifyJob, kind: type[Script]) -> str:
     with as_under_run(job, has_method=True):
         blind = _train(job, kind(job, task), is_looking=False)
         looking = _train(job, kind(job, task), is_looking=True)
-    gc.collect()  # idle gloo groups cost CPU time
 
-    evaluated = {
-        (name, step): values
-        for step, look in looking.looks.items()
-        for name, values in look.evaluated.items()
-    }
+    evaluated = {key: values for key, (values, _) in looking.looks.items()}
     unequal = compare_tensors(job, evaluated, job.world.size)
     faults = [
         _compare_trainings(looking, blind),
@@ -68,23 +58,23 @@ def check(job: VerifyJob, kind: type[Script]) -> str:
 
 
 def _train(job: VerifyJob, script: Script, is_looking: bool) -> _Run:
-    looks = {}
+    looks: _Looks = {}
     statistics = []
     for step in range(STEPS):
         if is_looking and step in (*_EVALUATES_FIRST, *_EXPORTS_FIRST):
-            looks[step] = _look(script, step)
+            looks |= _look(script, step)
         if is_looking and step == _RANK_0_ALONE and job.rank == 0 and script.may_look_alone:
             _look(script, step)
         script.backward(step)
         script.update()
         statistics.append(script.model.statistics())
-    looks[STEPS] = _look(script, STEPS)
+    looks |= _look(script, STEPS)
     run = _Run(script.model.history(), torch.stack(statistics).cpu(), looks)
     script.close()
     return run
 
 
-def _look(script: Script, step: int) -> _Look:
+def _look(script: Script, step: int) -> _Looks:
     """Evaluate and export; whichever comes first has to bring the common model."""
     earlier = script.export() if step in _EXPORTS_FIRST else None
     layers = script.evaluate(step)
@@ -92,14 +82,13 @@ def _look(script: Script, step: int) -> _Look:
     for name, buffer in script.model.norm.named_buffers("norm"):
         evaluated[name] = buffer.flatten().cpu().clone()
     exported = earlier or script.export()
-    return _Look(evaluated, {name: each.flatten() for name, each in exported.items()})
+    return {(name, step): (each, exported[name].flatten()) for name, each in evaluated.items()}
 
 
 def _compare_exports(run: _Run) -> str:
-    for step, (evaluated, exported) in run.looks.items():
-        for name, values in evaluated.items():
-            if fault := difference(exported[name][None], values[None], first_step=step):
-                return f"the saved {name} differs from the evaluated one {fault}"
+    for (name, step), (evaluated, exported) in run.looks.items():
+        if fault := difference(exported[None], evaluated[None], first_step=step):
+            return f"the saved {name} differs from the evaluated one {fault}"
     return ""
 
 
@@ -118,8 +107,9 @@ def _compare_with_mean(job: VerifyJob, run: _Run) -> str:
     means = [mean_of_ranks(job, seen) for seen in own]
     updates = mean_of_ranks(job, torch.stack([seen.diff(dim=0).norm(dim=1).max() for seen in own]))
     for layer, (mean, update) in enumerate(zip(means, updates, strict=True)):
-        for step, look in run.looks.items():
-            lag = float((look.evaluated[f"layers.{layer}.weight"] - mean[step]).norm() / update)
+        for step in sorted({step for _, step in run.looks}):
+            evaluated, _ = run.looks[f"layers.{layer}.weight", step]
+            lag = float((evaluated - mean[step]).norm() / update)
             if not lag <= _LARGEST_LAG:
                 return f"after step {step}, layer {layer} is {lag:.3g} steps from the workers' mean"
     return ""

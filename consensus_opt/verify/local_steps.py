@@ -7,7 +7,6 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -29,6 +28,10 @@ _BLOCKS = 320
 _PERIOD = 2
 _PULL = 0.25
 _PUSH = 0.5
+CONTROLLED = controlled_streaming()
+STREAMING = streaming(2, pull=1.5, compress=None)
+GOSSIP = gossip_sgd("ring")
+DPPF = dppf(_PERIOD, alpha=_PULL, lam=Constant(_PUSH))
 _SKETCH_ERROR = 0.1
 """DPPF divides its push by a distance that a sketch estimates, with an error of about 3 %."""
 _FLIPPED = 0.03
@@ -57,6 +60,9 @@ def check(
     overflows: Sequence[int] = (),
 ) -> str:
     """Train, and compare this rank's weights with those of its simulated worker; collective."""
+    if method == CONTROLLED and job.workers != 2:
+        # More than two nodes of several ranks would not cut the model as the simulation does.
+        job = replace(job, replica_size=1)
     rows = max(16, _BLOCKS // job.workers)
     if is_sharded:  # each shard has whole blocks, which are then the simulation's blocks too
         shapes = [(rows - rows % job.replica_size, reference.BLOCK)] * _LAYERS
@@ -81,7 +87,7 @@ def check(
 
 
 def _steps(method: Method) -> int:
-    return _CONTROLLED_STEPS if method == CONTROLLED.method else _STEPS
+    return _CONTROLLED_STEPS if method == CONTROLLED else _STEPS
 
 
 def _difference(job: VerifyJob, task: Task, found: Tensor, workers: Tensor, worker: int) -> str:
@@ -116,23 +122,18 @@ def _beyond_sketch(found: Tensor, expected: Tensor, error: float) -> str:
     return ""
 
 
-class Formula(NamedTuple):
-    """A method, and its plain reference.
+def check_simulation(
+    job: VerifyJob, method: Method, follow: Callable[[Tensor], Iterator[Tensor]], workers: int
+) -> str:
+    """Compare stacked workers on this rank's device with the plain reference ``follow``.
 
     That takes gradients of shape ``(steps, workers, size)``, and yields each step's weights.
     """
-
-    method: Method
-    follow: Callable[[Tensor], Iterator[Tensor]]
-
-
-def check_simulation(job: VerifyJob, formula: Formula, workers: int) -> str:
-    """Compare stacked workers on this rank's device with the reference."""
-    task = Task(formula.method, torch.float32, [(100, 250)], _steps(formula.method), replica_size=1)
+    task = Task(method, torch.float32, [(100, 250)], _steps(method), replica_size=1)
     gradients = task.gradients(0, workers)
     (found,) = simulate(task, workers, job.device)
-    expected = torch.stack([torch.zeros_like(found[0]), *formula.follow(gradients.flatten(2))])
-    if formula.method.pushes:
+    expected = torch.stack([torch.zeros_like(found[0]), *follow(gradients.flatten(2))])
+    if method.pushes:
         fault = _beyond_sketch(found, expected, _SKETCH_ERROR)
     else:
         faults = (_difference(job, task, found[:, m], expected, m) for m in range(workers))
@@ -181,7 +182,9 @@ def _pulled_and_pushed(gradients: Tensor) -> Iterator[Tensor]:
         yield weights
 
 
-CONTROLLED = Formula(controlled_streaming(), _controlled)
-STREAMING = Formula(streaming(2, pull=1.5, compress=None), _streamed)
-GOSSIP = Formula(gossip_sgd("ring"), _on_ring)
-DPPF = Formula(dppf(_PERIOD, alpha=_PULL, lam=Constant(_PUSH)), _pulled_and_pushed)
+FORMULAS = {
+    "controlled streaming": (CONTROLLED, _controlled),
+    "streaming": (STREAMING, _streamed),
+    "gossip": (GOSSIP, _on_ring),
+    "DPPF": (DPPF, _pulled_and_pushed),
+}

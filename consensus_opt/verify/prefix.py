@@ -4,6 +4,7 @@ The ranks cannot train in new processes, because these could not join MPI's job 
 exclusive GPU. So one process on each node shows only that the command reaches a script.
 """
 
+import gc
 import json
 import os
 import subprocess
@@ -73,3 +74,4 @@ def as_under_run(job: VerifyJob, has_method: bool = False) -> Iterator[None]:
         patches.start(job.connections["options"])
     with patched(Connection, is_in_use=False):  # the patches would yield to the earlier rows
         yield
+    gc.collect()  # idle gloo groups cost CPU time

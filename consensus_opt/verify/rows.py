@@ -1,8 +1,6 @@
 """The rows of ``verify``, in the order in which they run, and what each of them needs."""
 
 import os
-import shutil
-import sysconfig
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -38,6 +36,7 @@ lazy from consensus_opt.backends.mpi.runtime import MPI
 
 _FP32 = torch.float32
 _BF16 = torch.bfloat16
+_OF_ANOTHER_MPI = "was built for another MPI than the launcher's"
 _WHOLE_MODEL = controlled_streaming(share=1, delay=1)
 """It sends all parts in each step, so its result does not depend on how a job cuts them."""
 
@@ -53,9 +52,7 @@ def select(texts: Sequence[str]) -> list[Row]:
                 f"--only is {text!r}, which is in no row's name; write a part of one of these: "
                 + "; ".join(row.name for row in rows)
             )
-    selected = [row for row in rows if any(text.lower() in row.name.lower() for text in texts)]
-    # Any of them may be the first to use the kernels.
-    return [row._replace(compiles=True) for row in selected]
+    return [row for row in rows if any(text.lower() in row.name.lower() for text in texts)]
 
 
 def _on_each_rank() -> Iterator[Row]:
@@ -64,21 +61,16 @@ def _on_each_rank() -> Iterator[Row]:
         ("one-bit messages", cpu_signs.SOURCE, self_check.has_kernels),
     ):
         compare = {"against plain operations": partial(_compare_kernels, has_kernels)}
-        yield Row(f"kernels: {name}", compare, [partial(_lacks_kernels, source)], compiles=True)
+        yield Row(f"kernels: {name}", compare, [partial(_lacks_kernels, source)])
     quantized = {
         "fp32": partial(gradients.check_simulation, workers=3, dtype=_FP32),
         "bf16": partial(gradients.check_simulation, workers=2, dtype=_BF16),
         "8 bits": partial(gradients.check_simulation, workers=4, dtype=_FP32, bits=8),
         "2 bits": partial(gradients.check_simulation, workers=3, dtype=_FP32, bits=2),
     }
-    yield Row("simulation: quantized gradients", quantized, compiles=True)
-    for name, formula in (
-        ("controlled streaming", CONTROLLED),
-        ("streaming", STREAMING),
-        ("gossip", GOSSIP),
-        ("DPPF", DPPF),
-    ):
-        check = partial(local_steps.check_simulation, formula=formula)
+    yield Row("simulation: quantized gradients", quantized)
+    for name, (method, follow) in local_steps.FORMULAS.items():
+        check = partial(local_steps.check_simulation, method=method, follow=follow)
         checks = {f"{workers} workers": partial(check, workers=workers) for workers in (2, 4)}
         yield Row(f"simulation: {name}", checks)
     factors: dict[str, Check] = {"exact products": low_rank.check_arithmetic}
@@ -140,28 +132,27 @@ def _of_backend(name: str, train: Trainer, needs: list[Check]) -> Iterator[Row]:
     yield Row(f"{name}: nodes of several ranks", quantized, [*needs, _lacks_nodes])
 
     check = partial(local_steps.check, train=train)
-    controlled = partial(check, method=CONTROLLED.method)
-    with_adam = partial(controlled, uses_adam=True)
-    streamed = {
-        "SGD": partial(_with_simulated_parts, controlled),
-        "AdamW": partial(_with_simulated_parts, with_adam),
-        "GradScaler": partial(_with_simulated_parts, partial(controlled, overflows=[5])),
+    controlled = partial(check, method=CONTROLLED)
+    streamed: dict[str, Check] = {
+        "SGD": controlled,
+        "AdamW": partial(controlled, uses_adam=True),
+        "GradScaler": partial(controlled, overflows=[5]),
         "blocking": partial(check, method=controlled_streaming(share=2)),
         "bf16": partial(check, method=_WHOLE_MODEL, dtype=_BF16),
         "low rank": partial(low_rank.check, train=train),
-        "uncompressed": partial(check, method=STREAMING.method),
+        "uncompressed": partial(check, method=STREAMING),
         "fp16 messages": partial(check, method=streaming()),
     }
     yield Row(f"{name}: streaming", streamed, needs)
     gossip = {
-        "fp32": partial(check, method=GOSSIP.method),
-        "bf16": partial(check, method=GOSSIP.method, dtype=_BF16),
+        "fp32": partial(check, method=GOSSIP),
+        "bf16": partial(check, method=GOSSIP, dtype=_BF16),
         "overlapped": partial(check, method=gossip_sgd("one_peer_exponential", overlap=True)),
     }
     yield Row(f"{name}: gossip", gossip, needs)
     periodic = {
-        "fp32": partial(check, method=DPPF.method),
-        "bf16": partial(check, method=DPPF.method, dtype=_BF16),
+        "fp32": partial(check, method=DPPF),
+        "bf16": partial(check, method=DPPF, dtype=_BF16),
         "delayed local SGD": partial(check, method=local_sgd(2, delay=1)),
     }
     yield Row(f"{name}: DPPF and local SGD", periodic, needs)
@@ -187,17 +178,12 @@ def _in_shards(streamed: Trainer, periodic: Trainer) -> dict[str, Check]:
         "streaming": partial(check, train=streamed, method=_WHOLE_MODEL),
         "low rank": partial(low_rank.check, train=streamed),
         "low rank in bf16": partial(low_rank.check, train=periodic, dtype=_BF16),
-        "DPPF": partial(check, train=periodic, method=DPPF.method),
+        "DPPF": partial(check, train=periodic, method=DPPF),
     }
 
 
 def _with_each_rank_a_worker(check: Check, job: VerifyJob) -> str:
     return check(replace(job, replica_size=1))
-
-
-def _with_simulated_parts(check: Check, job: VerifyJob) -> str:
-    """Cut the model as the simulation does, which more than two nodes of several ranks do not."""
-    return check(job) if job.workers == 2 else _with_each_rank_a_worker(check, job)
 
 
 def _compare_kernels(has_kernels: Callable[[torch.device], bool], job: VerifyJob) -> str:
@@ -213,18 +199,8 @@ def _lacks_kernels(source: Path, job: VerifyJob) -> str:
     if os.environ.get("CONSENSUS_OPT_KERNELS") == "0":
         return "CONSENSUS_OPT_KERNELS is 0"
     if job.device.type == "cuda":
-        return _lacks_compiler() if find_spec("triton") else "Triton is not installed"
+        return "" if find_spec("triton") else "Triton is not installed"
     return "" if is_built(source) else "they were not compiled; see consensus-opt doctor"
-
-
-def _lacks_compiler() -> str:
-    """Look for what Triton needs to build the extension module that launches a kernel."""
-    names = [os.environ["CC"]] if "CC" in os.environ else ["gcc", "clang"]
-    if not any(map(shutil.which, names)):
-        return f"Triton finds no C compiler ({' or '.join(names)}); install one, or name it in CC"
-    if not Path(sysconfig.get_path("include", "posix_prefix"), "Python.h").exists():
-        return "Triton needs Python's C headers; install them, as with apt install python3-dev"
-    return ""
 
 
 def _lacks_nodes(job: VerifyJob) -> str:
@@ -239,13 +215,9 @@ def _is_under_run(_: VerifyJob) -> str:
 
 
 def _start_mpi(job: VerifyJob) -> str:
-    return _is_of_another_mpi("mpi4py", MPI.COMM_WORLD.size, job)
+    return "" if MPI.COMM_WORLD.size == job.world.size else f"mpi4py {_OF_ANOTHER_MPI}"
 
 
 def _start_horovod(job: VerifyJob) -> str:
     hvd.init()
-    return _is_of_another_mpi("Horovod", hvd.size(), job)
-
-
-def _is_of_another_mpi(name: str, size: int, job: VerifyJob) -> str:
-    return "" if size == job.world.size else f"{name} was built for another MPI than the launcher's"
+    return "" if hvd.size() == job.world.size else f"Horovod {_OF_ANOTHER_MPI}"

@@ -65,6 +65,7 @@ class Script:
         optimizer: What the script steps in place of that.
     """
 
+    optimizer: Any
     dtype = torch.float32
     averages_first_step = True
     """Whether the prefix takes over only in the first step, after its gradients are averaged."""
@@ -77,13 +78,14 @@ class Script:
     def __init__(self, job: VerifyJob, task: Task) -> None:
         self._job = job
         self.model = ModelWithBuffers(task, job)
-        self.module: Any = self._distribute()
-        self.inner = task.inner(self.model.parameters())
-        self.optimizer: Any = self.inner
+        self.module: Any = self.model
         self._scaler = engines.scaler_for(job, task)
+        self._distribute(task)
+        self._saved = self.model, self.optimizer, self._scaler
 
-    def _distribute(self) -> nn.Module:
-        return engines.in_ddp(self.model)
+    def _distribute(self, task: Task) -> None:
+        self.module = engines.in_ddp(self.model)
+        self.optimizer = self.inner = task.inner(self.model.parameters())
 
     def backward(self, step: int) -> None:
         engines.accumulate(self.module, self.optimizer, self._scaler, step)
@@ -113,14 +115,11 @@ class Script:
 
     def save(self) -> Any:
         """Return what ``load`` needs."""
-        return from_rank_0(self._job, [each.state_dict() for each in self._saved()])
+        return from_rank_0(self._job, [each.state_dict() for each in self._saved])
 
     def load(self, checkpoint: Any) -> None:
-        for each, state in zip(self._saved(), checkpoint, strict=True):
+        for each, state in zip(self._saved, checkpoint, strict=True):
             each.load_state_dict(state)
-
-    def _saved(self) -> list[Any]:
-        return [self.model, self.optimizer, self._scaler]
 
     def close(self) -> None:
         """Free what the garbage collector does not."""
@@ -132,11 +131,11 @@ class FullyShardedScript(Script):
     broadcasts_buffers = False
     may_look_alone = False
 
-    def _distribute(self) -> nn.Module:
+    def _distribute(self, task: Task) -> None:
         mesh = init_device_mesh(self._job.device.type, (self._job.world.size,))
         for module in *self.model.layers, self.model:
             fully_shard(module, mesh=mesh)
-        return self.model
+        self.optimizer = self.inner = task.inner(self.model.parameters())
 
     def _state_dict(self) -> dict[str, Any]:
         return dcp.get_model_state_dict(self.model, options=_FULL)
@@ -163,16 +162,13 @@ class HorovodScript(Script):
     averages_first_step = False
     broadcasts_buffers = False
 
-    def __init__(self, job: VerifyJob, task: Task) -> None:
-        super().__init__(job, task)
+    def _distribute(self, task: Task) -> None:
+        self.inner = task.inner(self.model.parameters())
         named = self.model.named_parameters()
         self.optimizer = hvd.DistributedOptimizer(
             self.inner, named, backward_passes_per_step=PASSES
         )
         hvd.broadcast_parameters(self.model.state_dict(), root_rank=0)
-
-    def _distribute(self) -> nn.Module:
-        return self.model
 
     def update(self) -> None:
         self.optimizer.synchronize()
@@ -195,8 +191,8 @@ class DeepSpeedScript(Script):
     saves_all_workers = True
     broadcasts_buffers = False
 
-    def __init__(self, job: VerifyJob, task: Task) -> None:
-        super().__init__(job, task)
+    def _distribute(self, task: Task) -> None:
+        self.optimizer = self.inner = task.inner(self.model.parameters())
         power = LOSS_SCALE.bit_length() - 1
         config = zero.config_for(task, stage=2) | {
             "fp16": {"enabled": True, "initial_scale_power": power, "hysteresis": 1},
@@ -205,12 +201,9 @@ class DeepSpeedScript(Script):
         deepspeed = library.import_deepspeed()
         # On a CPU, DeepSpeed asks for fast matrix products in fp16, of which this model has none.
         allowing_fp16 = patched(deepspeed.get_accelerator(), is_fp16_supported=lambda: True)
-        with allowing_fp16 if job.device.type == "cpu" else nullcontext():
+        with allowing_fp16 if self._job.device.type == "cpu" else nullcontext():
             engine, *_ = deepspeed.initialize(model=self.model, optimizer=self.inner, config=config)
         self.module = engine
-
-    def _distribute(self) -> nn.Module:
-        return self.model
 
     def backward(self, step: int) -> None:
         for number in range(PASSES):

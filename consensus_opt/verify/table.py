@@ -28,7 +28,6 @@ _GRACE = 3.0
 """Seconds for which the other ranks let the first one that is left report."""
 _AFTER_ERROR = 10.0
 """Seconds for which a rank that has raised waits for the others, which may be waiting for it."""
-_STDERR = 2
 _NAMED_RANKS = re.compile(r"\branks? \[?(\d+(?:, \d+)*)")
 
 
@@ -38,18 +37,11 @@ class Row(NamedTuple):
     Attributes:
         checks: Its trainings, by name.
         needs: Each of these prepares something, or returns the reason why the row cannot run.
-        compiles: Whether its checks compile kernels on a GPU.
     """
 
     name: str
     checks: Mapping[str, Check]
     needs: Sequence[Check] = ()
-    compiles: bool = False
-
-
-class _Outcome(NamedTuple):
-    state: str
-    details: str
 
 
 def run(job: VerifyJob, rows: Sequence[Row]) -> bool:
@@ -68,17 +60,17 @@ def run(job: VerifyJob, rows: Sequence[Row]) -> bool:
         f"backend: {job.world.backend}\n"
     )
     counts = Counter({"passed": 0, "failed": 0, "not run": 0})
-    for index, row in enumerate(rows):
-        outcome = _Attempt(job, row, later=rows[index + 1 :]).run()
-        counts[outcome.state] += 1
-        show(_line(row, outcome))
+    for row in rows:
+        state, details = _Attempt(job, row).run()
+        counts[state] += 1
+        show(_line(row, state, details))
     summary = ", ".join(f"{count} {state}" for state, count in counts.items())
     show(f"\n{summary}, in {time.monotonic() - begun:.0f} s.")
     return not counts["failed"]
 
 
-def _line(row: Row, outcome: _Outcome) -> str:
-    return f"{outcome.state:<8} {row.name:<38} {outcome.details}"
+def _line(row: Row, state: str, details: str) -> str:
+    return f"{state:<8} {row.name:<38} {details}"
 
 
 def _first_fault(texts: list[str]) -> str:
@@ -103,14 +95,13 @@ def _has_raised(texts: list[str]) -> bool:
 class _Attempt:
     """One row on this rank. If the ranks cannot agree on its outcome, it ends the process."""
 
-    def __init__(self, job: VerifyJob, row: Row, later: Sequence[Row]) -> None:
+    def __init__(self, job: VerifyJob, row: Row) -> None:
         self._job = job
         self._row = row
-        self._later = later
         self._ending = threading.Lock()
 
-    def run(self) -> _Outcome:
-        """Run the checks up to the first that fails on any rank; collective."""
+    def run(self) -> tuple[str, str]:
+        """Return the state and its details; stop at a check that fails on any rank. Collective."""
         job = self._job
         row = self._row
         if job.rank == 0 and (job.world.size > 1 or not row.needs):
@@ -121,20 +112,20 @@ class _Attempt:
             if _has_raised(reasons):
                 return self._failure("setup", reasons)
             if any(reasons):
-                return _Outcome("not run", reasons[0] if all(reasons) else _first_fault(reasons))
+                return "not run", reasons[0] if all(reasons) else _first_fault(reasons)
 
-        compiles = row.compiles and job.device.type == "cuda"
+        compiles = job.device.type == "cuda"  # any check may be the first to use a kernel
         for name, check in row.checks.items():
             faults = self._on_all_ranks(name, check, job.timeout + COMPILE_SECONDS * compiles)
             if _has_raised(faults):
                 job.connections.clear()  # they may be closed, or hold stray messages
             if any(faults):
                 return self._failure(name, faults)
-        return _Outcome("passed", ", ".join(row.checks))
+        return "passed", ", ".join(row.checks)
 
-    def _failure(self, name: str, faults: list[str]) -> _Outcome:
+    def _failure(self, name: str, faults: list[str]) -> tuple[str, str]:
         hosts = name_hosts(self._job, _suspects(faults))
-        return _Outcome("failed", f"{name}: {_first_fault(faults)}. Look at {hosts}.")
+        return "failed", f"{name}: {_first_fault(faults)}. Look at {hosts}."
 
     def _on_all_ranks(self, name: str, check: Check, seconds: float) -> list[str]:
         """Return what a check has returned or raised on each rank; collective."""
@@ -183,14 +174,10 @@ class _Attempt:
         job.roll_call.call()
         where = f"seen on rank {job.rank}, host {job.hosts[job.rank]}"
         details = f"{name}: {fault} ({where}). {self._name_suspects()}"
-        lines = [_line(self._row, _Outcome("failed", details))]
-        if self._later:
-            names = "; ".join(row.name for row in self._later)
-            lines.append(f"not run  because that ends the job: {names}")
         if set(range(job.rank)) - set(job.roll_call.absent):
             time.sleep(_GRACE)
-        faulthandler.dump_traceback(_STDERR)
-        print("\n".join(lines), flush=True)
+        faulthandler.dump_traceback()
+        print(_line(self._row, "failed", details), "That ends the job.", sep="\n", flush=True)
         os._exit(1)
 
     def _name_suspects(self) -> str:

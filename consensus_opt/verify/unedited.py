@@ -8,7 +8,6 @@ The worker that overflows takes that step with a gradient of zero. In its place 
 later step, and halve their loss scales.
 """
 
-import gc
 from collections.abc import Callable
 from copy import deepcopy
 from functools import partial
@@ -33,6 +32,7 @@ OPTIMIZERS: dict[str, Callable[[Any], torch.optim.Optimizer]] = {
 _SHAPES = (48, 256), (33, 257), (4_001,), (16, 8, 3, 3)
 _SAVED_STEP = 5
 _OVERFLOWS = 1, 9
+_LAST_SCALE = LOSS_SCALE / 2 ** len(_OVERFLOWS)
 _SKIP_DELAY = 3
 """All ranks skip the step that comes so many after an overflow."""
 _MOST_DISTANCE = 0.75
@@ -90,15 +90,15 @@ def check(job: VerifyJob, kind: type[Script], inner: Callable[[Any], Any]) -> st
     with as_under_run(job, has_method=True):
         whole, checkpoint = _train(kind(job, task), job.workers)
         resumed, _ = _train(kind(job, task), job.workers, checkpoint)
-    gc.collect()  # idle gloo groups cost CPU time
 
-    alone = _train_alone(job, task, kind, whole)
+    alone, state = _train_alone(job, task, kind, whole)
     if kind.saves_all_workers:
-        start = [[seen[_SAVED_STEP] for seen in whole.history], *alone.saved]
+        start = [[seen[_SAVED_STEP] for seen in whole.history], state]
     else:
-        start = from_rank_0(job, [whole.saved, *alone.saved])
+        start = from_rank_0(job, [whole.saved, state])
+    resumed_alone, _ = _train_alone(job, task, kind, resumed, start)
     at_first = _compare(job, task, kind, whole, alone)
-    after_resume = _compare(job, task, kind, resumed, _train_alone(job, task, kind, resumed, start))
+    after_resume = _compare(job, task, kind, resumed, resumed_alone)
     return at_first or (after_resume and f"after a resume, {after_resume}")
 
 
@@ -135,34 +135,26 @@ def _train(script: Script, workers: int, checkpoint: Any = None) -> tuple[_Run, 
     return run, checkpoint
 
 
-class _Alone(NamedTuple):
-    """The weights after each step, the last loss scale, and the state and the scale at the save."""
-
-    history: Tensor
-    loss_scale: float
-    saved: list[Any]
-
-
 def _train_alone(
     job: VerifyJob, task: Task, kind: type[Script], run: _Run, start: Any = None
-) -> _Alone:
-    """Repeat a run without rounds or fusion; ``start`` has its weights, state and loss scale."""
+) -> tuple[Tensor, Any]:
+    """Repeat a run without rounds or fusion, from the weights and the state in ``start``.
+
+    Return the weights after each step, and the optimizer's state at the save.
+    """
     data = [Data(task, layer, CPU) for layer in range(len(task.shapes))]
     weights = torch.zeros(sum(task.sizes))
     optimizer = task.inner([weights])
     optimizer.param_groups[0]["fused"] = None
-    loss_scale = float(LOSS_SCALE)
     if start is not None:
-        layers, state, loss_scale = start
+        layers, state = start
         weights.copy_(torch.cat(layers))
         optimizer.load_state_dict(state)
     history = [weights.clone()]
     for step in range(run.first_step, STEPS):
         if step == _SAVED_STEP:
-            saved = [deepcopy(optimizer.state_dict()), loss_scale]
-        if step - _SKIP_DELAY in task.overflows:
-            loss_scale /= 2
-        else:
+            saved = deepcopy(optimizer.state_dict())
+        if step - _SKIP_DELAY not in task.overflows:
             is_averaged = step == run.first_step and kind.averages_first_step
             size = job.world.size if is_averaged else job.replica_size
             means = [each.of_ranks(job.rank // size * size, size, step).flatten() for each in data]
@@ -172,10 +164,10 @@ def _train_alone(
             optimizer.param_groups[0].update(run.settings.get(step, {}))
             optimizer.step()
         history.append(weights.clone())
-    return _Alone(torch.stack(history), loss_scale, saved)
+    return torch.stack(history), saved
 
 
-def _compare(job: VerifyJob, task: Task, kind: type[Script], run: _Run, alone: _Alone) -> str:
+def _compare(job: VerifyJob, task: Task, kind: type[Script], run: _Run, alone: Tensor) -> str:
     """Return the first fault of a run; collective."""
     buffers = {("a buffer", STEPS): run.statistics[1]}
     in_weights = compare_histories(job, run.history, job.world.size, STEPS)
@@ -183,13 +175,13 @@ def _compare(job: VerifyJob, task: Task, kind: type[Script], run: _Run, alone: _
     unequal = in_weights or in_buffers
     faults = [
         compare_histories(job, run.history, job.replica_size, run.first_step),
-        _compare_weights(job, task, run, alone.history),
+        _compare_weights(job, task, run, alone),
         unequal and f"the last step has not averaged the workers: {unequal}",
         _compare_statistics(job, task, *run.statistics),
         _compare_tables(kind, *run.tables),
     ]
-    if run.loss_scale != alone.loss_scale:
-        faults.append(f"the loss scale is {run.loss_scale:g}, and should be {alone.loss_scale:g}")
+    if run.loss_scale != _LAST_SCALE:
+        faults.append(f"the loss scale is {run.loss_scale:g}, and should be {_LAST_SCALE:g}")
     return next(filter(None, faults), "")
 
 
