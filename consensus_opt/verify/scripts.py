@@ -81,7 +81,7 @@ class Script:
         self.module: Any = self.model
         self._scaler = engines.scaler_for(job, task)
         self._distribute(task)
-        self._saved = self.model, self.optimizer, self._scaler
+        self._saved: list[Any] = [self.model, self.optimizer, self._scaler]
 
     def _distribute(self, task: Task) -> None:
         self.module = engines.in_ddp(self.model)
