@@ -120,7 +120,7 @@ class QuantizedState:
     def _start_log(self, ddp: DDP) -> None:
         job = self._connection.job
         on_buffers = advice_on_buffers([ddp])
-        self._connection.log.start(job, type(ddp).__name__, self._clock, advice=on_buffers)
+        self._connection.log.start(job, type(ddp).__name__, advice=on_buffers)
         warning = one_worker_warning(job, _spell)
         if warning and not self._has_warned:
             self._has_warned = True

@@ -19,8 +19,8 @@ from torch import Tensor
 from consensus_opt.backends.gradients.buckets import fill
 from consensus_opt.compression.checksums import checksum
 from consensus_opt.integrations.deepspeed.slices import Slice
+from consensus_opt.log import LOG
 from consensus_opt.rounds.agreement.alignment import differing
-from consensus_opt.rounds.monitoring.run_log import LOG
 from consensus_opt.transports import Transport
 
 _BUFFER_BYTES = 1 << 24

@@ -26,8 +26,8 @@ from consensus_opt.gradient_sync.layout import BUCKET_VALUES, bucket_values
 from consensus_opt.integrations.deepspeed.gradient_edits import GradientEdits
 from consensus_opt.integrations.deepspeed.repeats import RepeatedGradients
 from consensus_opt.integrations.deepspeed.slices import Slice, find_slices
+from consensus_opt.log import LOG
 from consensus_opt.patching import WeakHook, patched, require
-from consensus_opt.rounds.monitoring.run_log import LOG
 from consensus_opt.transports import Transport
 
 _IN_FLIGHT = 4

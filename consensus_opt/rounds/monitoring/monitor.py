@@ -79,7 +79,6 @@ class Monitor:
         self.log.start(
             context.job,
             type(context.engine.base_optimizer).__name__,
-            state.clock,
             advice=advice,
             dense_bytes=context.gradient_bytes(x),
             is_resumed=state.rounds > 0,

@@ -16,7 +16,7 @@ from weakref import WeakSet
 from torch import Tensor
 
 from consensus_opt.backends import traffic
-from consensus_opt.log import LOG as LOG
+from consensus_opt.log import LOG
 from consensus_opt.methods import Method
 from consensus_opt.rounds.monitoring import gradient_sample, summary
 from consensus_opt.rounds.monitoring.job import JobDescription
@@ -127,13 +127,12 @@ class RunLog:
         self,
         job: JobDescription,
         trainer: str,
-        clock: int,
         *,
         advice: str = "",
         dense_bytes: int = 0,
         is_resumed: bool = False,
     ) -> None:
-        """Print the start line once, after ``clock`` steps, with the ``advice`` appended.
+        """Print the start line once, with the ``advice`` appended.
 
         ``trainer`` names the optimizer's class, or under a hook that of the DDP. ``dense_bytes`` is
         the size of this process's gradients, if all were dense; it is needed only if the records

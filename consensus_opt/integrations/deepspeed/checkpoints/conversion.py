@@ -43,7 +43,7 @@ from consensus_opt.integrations.deepspeed.checkpoints.failures import (
 )
 from consensus_opt.integrations.deepspeed.checkpoints.saves import MODEL_FILES, OPTIMIZER_FILES
 from consensus_opt.integrations.deepspeed.library import all_gather, device_of_messages
-from consensus_opt.rounds.monitoring.run_log import LOG
+from consensus_opt.log import LOG
 from consensus_opt.transports import plain_values
 
 _CHUNK_BYTES = 2**26
