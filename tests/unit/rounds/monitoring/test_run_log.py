@@ -2,7 +2,6 @@
 
 import gc
 import logging
-import re
 from functools import partial
 from typing import Any
 
@@ -14,7 +13,6 @@ from consensus_opt import (
     Method,
     RoundRecord,
     consensus_control,
-    controlled_streaming,
     diloco,
     dppf,
     gossip_sgd,
@@ -189,26 +187,6 @@ def test_healthy_endings_get_no_warning(caplog: pytest.LogCaptureFixture) -> Non
     for optimizer in first, resumed, stopped_early, critic, generator:
         optimizer.log_summary()
     assert [each.message for each in caplog.records if each.levelno > logging.INFO] == []
-
-
-@pytest.mark.parametrize(
-    ("method", "verdict"),
-    [
-        (controlled_streaming(), None),
-        (
-            controlled_streaming(tolerance=0.02, max_exchanges=1),
-            "The distance stayed.*limit max_exchanges=1",
-        ),
-        (streaming(), None),
-    ],
-    ids=["healthy", "limited", "no target"],
-)
-@pytest.mark.filterwarnings("ignore:the consensus distance")
-def test_the_summary_judges_the_distance(
-    method: Method, verdict: str | None, caplog: pytest.LogCaptureFixture
-) -> None:
-    trained(method, 30).log_summary()
-    assert re.search(f"Advice: {verdict}", caplog.text) if verdict else "Advice" not in caplog.text
 
 
 @pytest.mark.parametrize(

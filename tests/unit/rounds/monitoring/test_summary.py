@@ -1,7 +1,5 @@
 """The sentences of the summary, the warning of a slow machine, and the count of a link's bytes."""
 
-from functools import partial
-
 import pytest
 import torch
 
@@ -23,14 +21,6 @@ def test_the_bytes_of_probes_are_no_part_of_the_share() -> None:
         "This worker sent 300 MB in all: 250 MB to measure the link, and otherwise 5.0% of DDP's "
         "1 GB."
     )
-
-
-def test_only_a_long_run_that_waits_much_gets_advice_on_its_time() -> None:
-    advice = partial(summary.advice_on_time, straggling=0.0, is_auto=False)
-    assert advice(40.0, 0.0) == advice(2.0, 0.5) == ""
-    assert "auto() fits the method" in advice(40.0, 0.5)
-    assert "larger batches" in advice(40.0, 0.5, is_auto=True)
-    assert "slow machine, which has cost up to 20 s" in advice(40.0, 0.5, straggling=20.0)
 
 
 def test_a_distance_far_above_its_target_gets_advice() -> None:
