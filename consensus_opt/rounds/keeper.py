@@ -171,7 +171,6 @@ class Keeper(ABC):
         old.context.timer.computation = None
         old.context.timer.is_exposure_due = False
         own = self.context
-        own.diagnostics.rescaled = old.context.diagnostics.rescaled
         self.context = replace(
             old.context, method=own.method, diagnostics=own.diagnostics, saves_method=is_named
         )

@@ -18,6 +18,7 @@ Settings are rescaled only while the update runs. Schedulers, logs and checkpoin
 own, so that nothing can be rescaled twice.
 """
 
+import logging
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -54,7 +55,7 @@ class Translation(Extension):
 
     def __init__(self) -> None:
         self._factors: Factors | None = None  # those of the running step
-        self._noted: Factors | None = None
+        self._named: set[str] = set()  # the settings that the log has named
         self._linearity = Linearity()
 
     def _measures(self, context: Context, state: State) -> bool:
@@ -80,35 +81,20 @@ class Translation(Extension):
             state = state._replace(normalizes=self._linearity.normalizes())
         if _has_trust_ratio(context):
             state = state._replace(normalizes=False)
-        self.log_changes(context, state)
+        if self._factors is not None and context.is_rank_0 and LOG.isEnabledFor(logging.DEBUG):
+            self._log_changes(context, state, self._factors)
         return {"normalizes": state.normalizes}
 
-    def log_changes(self, context: Context, state: State) -> None:
-        """Name each setting when it first changes."""
-        factors = self._factors
-        if factors is None or not context.is_rank_0:
-            return
+    def _log_changes(self, context: Context, state: State, factors: Factors) -> None:
+        """Name each setting when it first changes. Reading one that is a tensor is a host sync."""
         optimizer = context.engine.base_optimizer
-        named = context.diagnostics.rescaled
-        changes = {}
-        if context.engine.lr() and f"{factors.rate:.3g}" != "1":
-            changes["lr"] = f"multiplied the learning rate by {factors.rate:.3g}"
-        has_decay = any(_has_decay(optimizer, group) for group in optimizer.param_groups)
-        if has_decay and f"{factors.shortfall:.3g}" != "1":
-            changes["weight_decay"] = f"divided the weight decay by {factors.shortfall:.3g}"
-        if self._noted is None or self._noted.max_alpha != factors.max_alpha:  # it may be a sync
-            changes |= _raised_settings(optimizer, context.transport.size, factors)
-        self._noted = factors
-        if new := [text for name, text in changes.items() if name not in named]:
-            step = state.clock + (not context.method.mix_first)
-            line = f"In step {step}, rescaling {' and '.join(new)}."
-            if not named:
-                line += (
-                    f" Later steps may differ; {type(optimizer).__name__}'s param_groups keep your "
-                    f"values, and {context.spell('translate', False)} turns this off."
-                )
-            named.update(changes)
-            LOG.debug("consensus_opt: %s", line)
+        step = state.clock + (not context.method.mix_first)
+        for group in optimizer.param_groups:
+            for name, value in _settings(optimizer, group, context.transport.size, factors).items():
+                if name not in self._named and _shown(value) != _shown(group[name]):
+                    self._named.add(name)
+                    change = f"{name} from {_shown(group[name])} to {_shown(value)}"
+                    LOG.debug("consensus_opt: In step %d, rescaling changed %s.", step, change)
 
     def factors(self, context: Context, state: State, is_compiled: bool) -> Factors | None:
         """Return the factors, or None to keep the settings. A compiled step's rarely change."""
@@ -211,24 +197,10 @@ def _settings(
     return found
 
 
-def _has_decay(optimizer: Any, group: dict[str, Any]) -> bool:
-    """Tell whether a group has weight decay that is rescaled; a tensor is not read."""
-    decay = group.get("weight_decay")
-    return _decouples_decay(optimizer, group) and (isinstance(decay, Tensor) or bool(decay))
-
-
-def _raised_settings(optimizer: Any, workers: int, factors: Factors) -> dict[str, str]:
-    """Return a phrase for ``beta2`` and ``alpha``, where another value than the given is used."""
-    found = []
-    for group in optimizer.param_groups:
-        new = _settings(optimizer, group, workers, factors)
-        if "betas" in new:
-            found.append(("beta2", float(group["betas"][1]), float(new["betas"][1])))
-        if "alpha" in new:
-            found.append(("alpha", float(group["alpha"]), float(new["alpha"])))
-    return {
-        name: f"raised {name} from {old:.4g} to {to:.4g}" for name, old, to in found if to != old
-    }
+def _shown(setting: Any) -> str:
+    if isinstance(setting, list | tuple):
+        return f"({', '.join(map(_shown, setting))})"
+    return f"{float(setting):.4g}"
 
 
 def _raised(decay: float | Tensor, workers: int, cap: float) -> float | Tensor:

@@ -46,7 +46,6 @@ class Diagnostics:
         notes_checksum: That of their values, which the header carries.
         request: What the next header has in its field of that name.
         examined: The names of the parameters that no round averages, and that have changed.
-        rescaled: The optimizer's settings whose change the log has named.
     """
 
     def __init__(self) -> None:
@@ -60,7 +59,6 @@ class Diagnostics:
         self.notes_checksum = 0
         self.request = 0
         self.examined: set[str] = set()
-        self.rescaled: set[str] = set()
         self._warned: set[str] = set()
         self._last_lr = 0.0
         self._equal_sample: int | None = None

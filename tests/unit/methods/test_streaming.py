@@ -97,8 +97,8 @@ def test_an_adaptive_optimizer_is_translated_and_says_so_once(
     found = train(start(exact(), inner))
     torch.testing.assert_close(found, plain(partial(inner, **settings), rates), atol=1e-4, rtol=0)
     in_steps = "".join(each for each in caplog.messages if "In step" in each)
-    assert in_steps.count("multiplied the learning rate") == (rates is TRANSLATED)
-    assert in_steps.count("divided the weight decay by 2") == ("weight_decay" in settings)
+    assert in_steps.count("changed lr") == (rates is TRANSLATED)
+    assert in_steps.count("weight_decay from 0.2 to 0.1") == ("weight_decay" in settings)
 
 
 def test_settings_stay_when_asked_and_for_one_worker() -> None:

@@ -196,7 +196,7 @@ def test_healthy_endings_get_no_warning(caplog: pytest.LogCaptureFixture) -> Non
         (ADAM, []),  # beta2 is above its cap, and the learning rate is at its peak
         (
             partial(torch.optim.AdamW, lr=0.01, betas=(0.9, 0.9**4)),
-            ["step 1, rescaling divided the weight decay by 2 and raised beta2 from 0.6561"],
+            ["betas from (0.9, 0.6561) to (0.9, 0.9)", "weight_decay from 0.01 to 0.005"],
         ),
     ],
     ids=["SGD", "Adam", "AdamW"],
@@ -220,16 +220,5 @@ def test_the_debug_log_names_the_step_in_which_the_rate_first_rises(
         run.optimizer.param_groups[0]["lr"] = lr
         run.train(1)
     run.optimizer.log_summary()
-    assert caplog.text.count("rescaling multiplied") == 1
-    assert "In step 3, rescaling multiplied the learning rate by 1.25." in caplog.text
-
-
-def test_only_the_first_change_says_how_to_turn_rescaling_off(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    caplog.set_level("DEBUG", "consensus_opt")
-    run = Run(streaming(), 4, partial(torch.optim.AdamW, lr=0.01)).train(2)
-    run.optimizer.param_groups[0]["lr"] = 0.008
-    run.train(1)
-    said = [line for line in caplog.messages if "rescaling" in line]
-    assert ["translate=False turns this off" in line for line in said] == [True, False]
+    assert caplog.text.count("rescaling changed lr") == 1
+    assert "In step 3, rescaling changed lr from 0.008 to 0.01." in caplog.text
