@@ -50,7 +50,7 @@ class Monitor:
     def __init__(self) -> None:
         self.sinks: Sequence[Sink] = ()
         self.log = RunLog()
-        self.saves = OwnSaves()
+        self.saves = OwnSaves(self.log)
         self.waited = 0.0
         self.expected_steps: int | None = None
         self.reading: Reading | None = None
@@ -92,7 +92,6 @@ class Monitor:
         self._first = None
         self.data_skew = data_skew.DataSkew()
         self.risk = Risk.NONE
-        self.saves.are_workers_equal = not context.has_rounds
         self.log.change_method(context.job, state.clock)
 
     def publish(self, record: RoundRecord, context: Context, x: Buckets) -> None:
@@ -111,7 +110,6 @@ class Monitor:
 
     def after_update(self, context: Context, state: State) -> None:
         """Sample the gradients in every few steps: only now has an inner Horovod averaged them."""
-        self.saves.are_workers_equal = False
         has_peers = context.transport.size > 1 and not context.transport.batch
         earlier_steps = state.clock - context.method.mix_first  # mix_first has counted this step
         if earlier_steps % gradient_sample.INTERVAL == 0 and has_peers:
@@ -157,7 +155,6 @@ class Monitor:
         if self.log.has_formed_mean:
             self.saves.stop()
         self.saves.check(context)
-        self.saves.are_workers_equal = self.log.are_workers_equal
 
     def _look_for_risks(self, context: Context, state: State, measured: Measured) -> None:
         """Take note of what all ranks have agreed on, and of what the next header has to say."""

@@ -13,7 +13,7 @@ from torch import nn
 
 from consensus_opt.patching import WeakHook
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.monitoring.run_log import ADVICE
+from consensus_opt.rounds.monitoring.run_log import ADVICE, RunLog
 
 _WARNING = (
     "state_dict() has returned one worker's own model, and the mean model has not been formed; "
@@ -22,20 +22,17 @@ _WARNING = (
 
 
 class OwnSaves:
-    """Follows the calls of ``state_dict()`` of an optimizer and of its model.
+    """Follows the calls of ``state_dict()`` of an optimizer and of its model."""
 
-    Attributes:
-        are_workers_equal: Whether the last step has ended in an exact average.
-    """
-
-    def __init__(self) -> None:
-        self.are_workers_equal = True
+    def __init__(self, log: RunLog) -> None:
+        self._log = log
         self._layer: nn.Module | None = None
         self._hooks = ExitStack()
         self._is_stopped = self._was_saved = self._was_evaluated = False
 
     def start(self, context: Context) -> None:
         """Hook a layer, which ``state_dict()`` reaches through any wrapper of the model."""
+        self._was_saved = self._was_evaluated = False  # no step has moved the workers apart yet
         if self._is_stopped or self._layer is not None or context.transport.size == 1:
             return
         modules = (*model.modules() for model in context.inventory.models[:1])
@@ -46,7 +43,7 @@ class OwnSaves:
             self._hooks.enter_context(register(WeakHook(self.note)))
 
     def note(self, *_: object) -> None:
-        if not self.are_workers_equal:
+        if not self._log.are_workers_equal:
             self._was_saved = True
             self._was_evaluated |= self._is_evaluating()
 
