@@ -29,13 +29,6 @@ class Member(NamedTuple):
     step: int = 0
 
 
-class Choice(NamedTuple):
-    """A rung's method, and the bandwidth and the risk for which it was chosen."""
-
-    method: Method
-    reasons: tuple[float, str]
-
-
 class Members(SideBySide):
     """The optimizers that count as one job.
 
@@ -44,7 +37,8 @@ class Members(SideBySide):
         surveyed: The number of members at the latest survey.
         copies: The most fp32 copies of the model that a rung has added to the memory so far.
         is_recorded: Whether the records have the times of the present rung.
-        announced: The latest choice that the default log has named.
+        announced: The latest method that the default log has named.
+        reasons: The bandwidth and the risk for which that was chosen.
     """
 
     def __init__(self, settings: object, is_resumed: bool) -> None:
@@ -61,7 +55,8 @@ class Members(SideBySide):
         self.choice: Method | None = None
         self.copies = 0.0
         self.is_recorded = False
-        self.announced: Choice | None = None
+        self.announced: Method | None = None
+        self.reasons = 0.0, ""
         self._sketch: Tensor | None = None
 
     @property

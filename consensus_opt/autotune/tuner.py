@@ -14,7 +14,7 @@ import torch
 from consensus_opt.autotune import ladder, optimizers, survey, wording
 from consensus_opt.autotune.climb import Phase
 from consensus_opt.autotune.ladder import FP32_BYTES, Job, Link, Rung
-from consensus_opt.autotune.members import Choice, Member, Members
+from consensus_opt.autotune.members import Member, Members
 from consensus_opt.autotune.window import EXPOSED_STEPS, Timing, Window
 from consensus_opt.backends import memory
 from consensus_opt.compression.parameters import ONE_BIT
@@ -299,13 +299,14 @@ class Tuner:
         auto = _auto_of(keeper)
         job, seen = findings.job, findings.report.seen
         earlier = members.announced
-        choice = Choice(chosen.method, (members.climb.link.bandwidth, job.risk))
+        reasons = members.climb.link.bandwidth, job.risk
         is_news = earlier is None or (
-            choice.method != earlier.method
-            and (self.is_settled or findings.is_too_far or choice.reasons != earlier.reasons)
+            chosen.method != earlier
+            and (self.is_settled or findings.is_too_far or reasons != members.reasons)
         )
         if is_news:
-            members.announced = choice
+            members.announced = chosen.method
+            members.reasons = reasons
 
         facts = f"is given link {auto.link or 0:g}"
         details = wording.of_data(findings.cosine, job.risk)

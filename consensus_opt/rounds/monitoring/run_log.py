@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from weakref import WeakSet
 
 from torch import Tensor
@@ -80,8 +80,7 @@ class RunLog:
         self.methods: dict[str, int] = {}  # 1 for the present one, and 0 for earlier ones
         self.reason_for_change = ""  # if the next change is a fall back
         self._changed_at = 0.0
-        self._new_method: str | None = None  # for the next record
-        self._decision: str | None = None  # the same
+        self._news: dict[str, Any] = {}  # fields of the next record
         # Its progress.
         self._clock = 0
         self._steps = 0
@@ -160,7 +159,7 @@ class RunLog:
 
     def change_method(self, job: JobDescription, clock: int) -> None:
         """Keep the totals, and forget the old method's measurements; say so if training runs."""
-        self._new_method = named(job.method)
+        self._news["new_method"] = named(job.method)
         if not self._began:
             return
         self._follow(job)
@@ -173,14 +172,14 @@ class RunLog:
         if job.method.auto is None or job.method.auto.decision is None:  # else it has its line
             because = self.reason_for_change and f", because {self.reason_for_change}"
             self.reason_for_change = ""
-            text = f"After step {clock}, training goes on with {self._new_method}{because}."
+            text = f"After step {clock}, training goes on with {named(job.method)}{because}."
             self._print(logging.WARNING if because else logging.INFO, text)
 
     def note_decision(self, line: str, details: str = "", is_news: bool = True) -> None:
         """Print a line of ``auto()``. The next record gets it too, with the details."""
         self._print(logging.INFO if is_news else logging.DEBUG, line)
         self._print(logging.DEBUG, details)
-        self._decision = f"{line} {details}".strip()
+        self._news["decision"] = f"{line} {details}".strip()
 
     @contextmanager
     def probing(self, job: JobDescription) -> Iterator[None]:
@@ -291,11 +290,9 @@ class RunLog:
             time=self._started + (self._last_step - self._began),  # it never runs backward
             started=self._started,
             gradient_bytes=self._count_gradients(are_averaged),
-            new_method=self._new_method,
-            decision=self._decision,
+            **self._news,
         )
-        self._new_method = None
-        self._decision = None
+        self._news = {}
         self._note_times(record, is_by_time)
         self._recorded_at = self._last_step
         return record
