@@ -25,22 +25,21 @@ class OwnSaves:
     def __init__(self, log: RunLog) -> None:
         self._log = log
         self._hooks = ExitStack()
-        self._is_hooked = self._is_stopped = self._was_saved = False
+        self._has_started = self._is_stopped = self._was_saved = False
 
     def start(self, context: Context) -> None:
         """Hook a layer, which ``state_dict()`` reaches through any wrapper of the model."""
-        self._was_saved = False  # no step has moved the workers apart yet
-        if self._is_stopped or self._is_hooked or context.transport.size == 1:
+        if self._is_stopped or self._has_started or context.transport.size == 1:
             return
+        self._has_started = True
         modules = (*model.modules() for model in context.inventory.models[:1])
         layers = [module for module in modules if list(module.parameters(recurse=False))]
         if layers and not isinstance(layers[-1], torch.jit.ScriptModule):  # which takes no hooks
-            self._is_hooked = True
             register: Any = layers[-1].register_state_dict_pre_hook
             self._hooks.enter_context(register(WeakHook(self.note)))
 
     def note(self, *_: object) -> None:
-        self._was_saved |= not self._log.are_workers_equal
+        self._was_saved |= self._has_started and not self._log.are_workers_equal
 
     def stop(self) -> None:
         """Remove the hook, and never warn."""
