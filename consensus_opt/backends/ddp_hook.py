@@ -59,7 +59,7 @@ class DDPHook:
     """
 
     def __init__(self, ddp: DDP) -> None:
-        dist._register_comm_hook(ddp.reducer, self, type(self).average)  # type: ignore[attr-defined]
+        dist._register_comm_hook(ddp.reducer, self, run)  # type: ignore[attr-defined]
         HOOKS[ddp.reducer] = self
         self.ddp: Any = ref(ddp)
         self.worker_ranks: list[int] | None = None
@@ -204,6 +204,11 @@ class DDPHook:
         if self._worker_group is None:
             return noop_hook(None, bucket)
         return allreduce_hook(self._worker_group, bucket)
+
+
+def run(hook: DDPHook, bucket: Any) -> Any:
+    """The function that the reducer calls."""
+    return hook.average(bucket)
 
 
 def ranks_of_worker(group: dist.ProcessGroup | None) -> list[int]:

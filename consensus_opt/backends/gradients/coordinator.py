@@ -26,7 +26,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from enum import IntEnum
 from itertools import count
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 import torch
@@ -37,9 +37,6 @@ from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.gloo import GlooTransport
 from consensus_opt.backends.gradients import tickets
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
-
-if TYPE_CHECKING:
-    from consensus_opt.backends.gradients.averager import GradientAverager
 
 _COORDINATORS: dict[tuple[int, ...], Coordinator] = {}
 """By the ranks of the worker. All optimizers share one, since a pass may reach any of them."""
@@ -93,11 +90,39 @@ class Request(NamedTuple):
     has_started: bool
 
 
+class Averager(Protocol):
+    """The gradients of one optimizer; ``key`` identifies it on all ranks."""
+
+    key: str
+
+    @property
+    def has_started(self) -> bool: ...
+
+    @property
+    def predicted_bytes(self) -> int: ...
+
+    def end_pass(self) -> bool: ...
+
+    def waiting(self) -> AbstractContextManager[Any]: ...
+
+    def status(self) -> Status: ...
+
+    def has_cleared(self) -> bool: ...
+
+    def average(self) -> None: ...
+
+    def average_edits(self) -> None: ...
+
+    def discard_buckets(self) -> None: ...
+
+    def without_gradients(self) -> AbstractContextManager[None]: ...
+
+
 class Coordinator:
     """Negotiates for all optimizers of a worker, over the transport that was connected last."""
 
     def __init__(self) -> None:
-        self.averagers: WeakValueDictionary[str, GradientAverager] = WeakValueDictionary()
+        self.averagers: WeakValueDictionary[str, Averager] = WeakValueDictionary()
         self._numbers = count()
         self._connections = 0
         self._transport: BackendTransport
@@ -137,7 +162,7 @@ class Coordinator:
         self._transport.abandon()
 
     @property
-    def overlapped(self) -> GradientAverager | None:
+    def overlapped(self) -> Averager | None:
         """The one optimizer that may start buckets during a backward pass.
 
         NCCL deadlocks if ranks start the all-reduces of two optimizers in different orders. This
@@ -151,7 +176,7 @@ class Coordinator:
         if due and self._awaited is not Call.COLLECTIVE:
             self._negotiate(Call.BACKWARD, due)
 
-    def wait(self, call: Call, averager: GradientAverager) -> None:
+    def wait(self, call: Call, averager: Averager) -> None:
         """Take part in the passes that other ranks still run, and average what is left."""
         if call is Call.STEP:
             while self._negotiate(call, [averager]) != {Call.STEP}:
@@ -161,7 +186,7 @@ class Coordinator:
             if Call.BACKWARD not in self._negotiate(call, [averager]):
                 return
 
-    def _negotiate(self, call: Call, averagers: list[GradientAverager]) -> set[Call]:
+    def _negotiate(self, call: Call, averagers: list[Averager]) -> set[Call]:
         """Exchange requests, do what they ask for, and return the calls that the ranks are in."""
         overlapped = self.overlapped
         statuses = {each.key: each.status() for each in averagers}

@@ -5,7 +5,7 @@ the check, and sends it with its payload.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -21,6 +21,8 @@ from consensus_opt.rounds.agreement.handshake import (
     agreement,
     describe,
 )
+from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.fixed_workers import FixedWorkers
 from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.state import Period, State
 from consensus_opt.rounds.streaming import ahead
@@ -29,10 +31,24 @@ from consensus_opt.transports.call_counter import CallCounter
 from consensus_opt.transports.pipeline import broadcast
 from consensus_opt.transports.tensors import distinct
 
-if TYPE_CHECKING:
-    from consensus_opt.rounds.keeper import Keeper
-
 Sends = list[list[Tensor]]
+
+
+class Owner(Protocol):
+    """What :class:`Checks` needs of ``Keeper``."""
+
+    context: Context
+    state: State
+    workers: FixedWorkers
+
+    def assign(self, **changes: Any) -> None: ...
+    def begin_period(self, clock: int, lr: float | None = None) -> None: ...
+    def sends(self, at: State) -> Sends: ...
+    def gather_in_node(self) -> None: ...
+    def drop_flight(self) -> None: ...
+    def reset_shared_state(self, why: str) -> None: ...
+    def begin_call(self) -> None: ...
+    def open_call_counter(self) -> None: ...
 
 
 class Start(NamedTuple):
@@ -63,7 +79,7 @@ class Checks:
         last_call: The call of this rank's last check.
     """
 
-    def __init__(self, owner: Keeper) -> None:
+    def __init__(self, owner: Owner) -> None:
         self._owner = owner
         self.deferred: Deferred | None = None
         self.counter: CallCounter | None = None
