@@ -22,6 +22,7 @@ _MUCH = 0.1
 """The share of the time from which waiting calls for a change."""
 _ENOUGH = 5
 """Fewer rounds call for no change."""
+_AMONG_NEIGHBOURS = "gossip_sgd", "consensus_control"
 
 
 def times(table: Table) -> tuple[NDArray[Any], NDArray[Any]]:
@@ -59,12 +60,23 @@ def findings(run: Run) -> list[Finding]:
     if (share := _for_exchanges(run)) >= _MUCH and len(run.rounds) >= _ENOUGH:
         remedy = "" if run.is_auto else "auto() fits the method to the link, and "
         advice = f"Waiting for exchanges takes {percent(share)} of the time; {remedy}{LINK_REMEDY}."
+        if not _sees_all(run):
+            advice = (
+                "Record and give the files of all ranks. Gossip compares only neighbours, so these "
+                "files cannot tell a slow link from a straggler further away."
+            )
     return [Finding("Waiting", text, advice), _stragglers(run, slow)]
 
 
 def _share(table: Table) -> float:
     idle, seconds = times(table)
     return min(1.0, float(idle.sum() / seconds.sum())) if seconds.any() else math.inf
+
+
+def _sees_all(run: Run) -> bool:
+    """Tell whether the step times are those of all workers, and not only of some neighbours."""
+    workers = run.rounds["workers"][-1]
+    return run.method not in _AMONG_NEIGHBOURS or len(run.ranks) >= workers or workers <= 3
 
 
 def is_of_any(table: Table, workers: Collection[int]) -> bool:
@@ -91,7 +103,8 @@ def _for_exchanges(run: Run) -> float:
 
 def _stragglers(run: Run, slow: dict[int, str]) -> Finding:
     if not slow:
-        return Finding("Straggler", "These rounds show none.")
+        among = "" if _sees_all(run) else " among the neighbours"
+        return Finding("Straggler", f"These rounds show none{among}.")
     others = [_share(table) for table in run.ranks.values() if not is_of_any(table, slow)]
     is_harmless = bool(others) and max(others) < _MUCH  # as in rounds by time
     advice = "" if is_harmless else "Speed up or replace the slow machine; the others wait for it."

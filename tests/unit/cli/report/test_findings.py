@@ -108,9 +108,10 @@ def test_under_gossip_a_straggler_further_away_takes_the_files_of_others(tmp_pat
     ring = {"method": "gossip_sgd", "workers": 6, "idle": 0.4}
     near = write(tmp_path / "0", by_formula(TWENTY, 0, **ring))
     far = write(tmp_path / "2", by_formula(TWENTY, 2, slowest_step=0.2, slowest_rank=3, **ring))
-    assert "is slow" not in said(near)
+    assert "none among the neighbours" in said(near)
+    assert "Change: Record and give the files of all ranks." in said(near)
     assert "Rank 3 is slow" in said(near, far)
-    assert "Waiting for exchanges" not in said(near, far)
+    assert "Waiting for exchanges" not in said(near) + said(near, far)
 
 
 @pytest.mark.parametrize(
