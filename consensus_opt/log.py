@@ -2,7 +2,6 @@
 
 import logging
 from typing import Any
-from warnings import warn as warn
 
 LOG = logging.getLogger("consensus_opt")  # the script may have created and configured it
 LOG.setLevel(LOG.level or logging.INFO)

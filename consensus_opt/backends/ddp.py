@@ -6,6 +6,7 @@ or applied by ``replicate()``. ``ddp_watch.py`` finds one that is not in the mod
 
 import sys
 from typing import Any
+from warnings import warn
 
 import torch.distributed as dist
 from torch import nn
@@ -16,7 +17,6 @@ from consensus_opt.backends.ddp_hook import find_hook, has_scripts_hook, hook_of
 from consensus_opt.backends.launcher import local_rank
 from consensus_opt.backends.replica_size import ReplicaSize, divide, ranks_per_worker
 from consensus_opt.backends.torch_distributed import TorchTransport
-from consensus_opt.log import warn
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 
 

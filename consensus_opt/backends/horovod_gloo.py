@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from functools import cache
 from typing import Any
+from warnings import warn
 
 from consensus_opt.advice import advice
 from consensus_opt.backends import horovod_join, lifelines
@@ -24,7 +25,6 @@ from consensus_opt.backends.horovod import (
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.replicas import group_into_workers
 from consensus_opt.backends.stores import CONNECT_SECONDS, Meeting, meet, try_gloo
-from consensus_opt.log import warn
 from consensus_opt.transports import Transport
 
 TRANSPORTS = (None, "gloo", "horovod")

@@ -10,12 +10,12 @@ from collections import Counter
 from collections.abc import Iterable
 from functools import cache
 from typing import NamedTuple
+from warnings import warn
 
 import torch
 from torch import Tensor
 from torch.torch_version import TorchVersion
 
-from consensus_opt.log import warn
 from consensus_opt.transports import Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_json
 

@@ -11,11 +11,10 @@ import sys
 from dataclasses import dataclass
 from multiprocessing import parent_process
 from typing import NamedTuple
+from warnings import warn
 
 import torch
 import torch.distributed as dist
-
-from consensus_opt.log import warn
 
 
 @dataclass(frozen=True)

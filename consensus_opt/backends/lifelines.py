@@ -12,6 +12,7 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
+from warnings import warn
 from weakref import WeakKeyDictionary, WeakSet
 
 import psutil
@@ -20,7 +21,7 @@ import torch.distributed as dist
 from consensus_opt.backends import launcher, process_groups, stores, threads
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.stores import CONNECT_SECONDS, LOOPBACK, machine, own_address, own_host
-from consensus_opt.log import warn, write
+from consensus_opt.log import write
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
 PATIENCE = "CONSENSUS_OPT_PATIENCE"
@@ -133,7 +134,7 @@ class _Lifelines:
             try:
                 line = socket.create_connection((other.host, other.port), CONNECT_SECONDS)
             except OSError as error:
-                warn(f"only the job's timeout would notice a loss of the {other}: {error}")
+                warn(f"only the timeout would notice a loss of the {other}: {error}", stacklevel=1)
                 continue
             _send_probes(line)
             line.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * self._patience)

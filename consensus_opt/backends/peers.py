@@ -14,11 +14,11 @@ from collections.abc import Callable
 from concurrent.futures import wait
 from functools import partial
 from typing import Any
+from warnings import warn
 
 from consensus_opt.backends import threads
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.stores import CONNECT_SECONDS, LOOPBACK, listen, own_host
-from consensus_opt.log import warn
 from consensus_opt.transports.raise_on_all_ranks import gather_json
 
 SILENT_SECONDS = 60.0
@@ -65,7 +65,7 @@ class Peers:
                 except OSError as error:
                     if error.errno == errno.EINVAL:  # after close()
                         return
-                    warn(f"another rank has to wait for this one's weights: {error}")
+                    warn(f"another rank has to wait for this one's weights: {error}", stacklevel=1)
                     time.sleep(1.0)  # until a descriptor is free
                     continue
                 threads.start(partial(self._serve, connection, answer), "consensus-opt peer")

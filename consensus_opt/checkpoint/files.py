@@ -8,13 +8,13 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any
+from warnings import warn
 
 import numpy as np
 import torch
 
 from consensus_opt.checkpoint import copies, drafts
 from consensus_opt.checkpoint.marks import new_mark
-from consensus_opt.log import warn
 
 _PLAIN = (type(None), bool, int, float, str, np.float32, np.float64, np.int64, torch.Tensor)
 _UNZIPPED_START = b"\x80\x02\x8a\x0a"
@@ -38,7 +38,8 @@ def stand_in(missing: Path, present: list[Path], worker: int) -> Path:
     found = present[worker % len(present)]
     warn(
         f"the worker in {missing} is missing, as after the loss of a disk. This one takes the "
-        f"weights and the optimizer's state from {found}, and its part of the method begins anew"
+        f"weights and the optimizer's state from {found}, and its part of the method begins anew",
+        stacklevel=1,
     )
     return found
 

@@ -8,6 +8,7 @@ from functools import cache
 from itertools import count
 from multiprocessing.util import Finalize
 from typing import Any, NamedTuple, cast
+from warnings import warn
 from weakref import WeakSet
 
 import torch
@@ -27,7 +28,6 @@ from consensus_opt.gradient_sync.ddp import BucketHook, advice_on_buffers
 from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.limits import check_fixed_size
 from consensus_opt.gradient_sync.records import StepRecorder
-from consensus_opt.log import warn
 from consensus_opt.methods import Method
 from consensus_opt.methods.recipes import quantized_gradients
 from consensus_opt.patching import instances

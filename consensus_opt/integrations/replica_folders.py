@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from warnings import warn
 
 from torch.distributed.checkpoint.filesystem import FileSystem, FileSystemReader, FileSystemWriter
 from torch.distributed.checkpoint.metadata import Metadata
 
 from consensus_opt.checkpoint import copies, drafts, files, folders
-from consensus_opt.log import warn
 from consensus_opt.migrations import interrupted_saves
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.transports import Transport

@@ -8,8 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
-
-from consensus_opt.log import warn
+from warnings import warn
 
 
 def latest_file(root: Path, worker: int) -> Path:

@@ -8,6 +8,7 @@ outcome, so other jobs do not block. Residuals that are loaded later than that s
 """
 
 from collections.abc import Sequence
+from warnings import warn
 
 import numpy as np
 import torch
@@ -17,7 +18,6 @@ from consensus_opt.compression.gradients.columns import BLOCK, Run
 from consensus_opt.gradient_sync.layout import Layout
 from consensus_opt.gradient_sync.partition import Partition
 from consensus_opt.gradient_sync.residuals import ErrorFeedback
-from consensus_opt.log import warn
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.transport import Done, Pending, Then, Transport
 

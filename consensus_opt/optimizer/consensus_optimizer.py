@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import wraps
 from typing import Any
+from warnings import warn
 
 import torch
 from torch import Tensor, nn
@@ -19,7 +20,6 @@ from consensus_opt.backends.launch_order import warn_of_unordered_nccl
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.elastic import find_rounds
 from consensus_opt.errors import integer, seconds
-from consensus_opt.log import warn
 from consensus_opt.methods import Method
 from consensus_opt.methods.description.calls import as_call
 from consensus_opt.migrations import pickles

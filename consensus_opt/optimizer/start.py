@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from typing import Any
+from warnings import warn
 from weakref import proxy
 
 from torch import Tensor, nn
@@ -9,7 +10,6 @@ from torch import Tensor, nn
 from consensus_opt.autotune.tuner import prepare_start
 from consensus_opt.compression.checksums import checksum
 from consensus_opt.compression.parameters import compressor
-from consensus_opt.log import warn
 from consensus_opt.rounds.broadcast import Broadcast
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.engine import Engine

@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable, Sequence
 from functools import cache, partial
 from itertools import product
+from warnings import warn
 
 import numpy as np
 import torch
@@ -18,7 +19,6 @@ from consensus_opt.compression.parameters.operations import MeanFactors, Operati
 from consensus_opt.compression.parameters.plain import Part
 from consensus_opt.compression.parameters.sample import Sample
 from consensus_opt.compression.parameters.signs import BLOCK, BLOCK_BYTES
-from consensus_opt.log import warn
 from consensus_opt.transports.buckets import Buckets
 
 DEVICE_TYPE = "cuda"

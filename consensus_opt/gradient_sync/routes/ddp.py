@@ -7,6 +7,7 @@ on the parameters average the gradients, as under Horovod.
 import zlib
 from collections.abc import Callable, Iterable
 from typing import Any
+from warnings import warn
 from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
@@ -27,7 +28,6 @@ from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.gradient_sync.ddp import BucketHook
 from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.routes.hooks import HookRoute
-from consensus_opt.log import warn
 from consensus_opt.patching import WeakHook
 from consensus_opt.transports.transport import Transport
 

@@ -16,10 +16,10 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
+from warnings import warn
 
 from consensus_opt.errors import integer, seconds
 from consensus_opt.integrations.from_json.sinks import unopened
-from consensus_opt.log import warn
 from consensus_opt.methods import Method
 from consensus_opt.methods.description.calls import RECIPES, keys_of
 from consensus_opt.methods.description.reading import read

@@ -10,9 +10,9 @@ import inspect
 import sys
 from collections.abc import Callable
 from typing import Any
+from warnings import warn
 
 from consensus_opt.integrations.autopatch import block
-from consensus_opt.log import warn
 from consensus_opt.patching import after_import, rebind, wrap
 
 

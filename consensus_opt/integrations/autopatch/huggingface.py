@@ -7,9 +7,9 @@ If the configuration has the block, the object is converted to this package's su
 
 import sys
 from typing import Any
+from warnings import warn
 
 from consensus_opt.integrations.autopatch.block import BLOCK, deepspeed_config
-from consensus_opt.log import warn
 from consensus_opt.patching import after_import, require, wrap
 
 

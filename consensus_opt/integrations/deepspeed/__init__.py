@@ -12,6 +12,7 @@ Every other name is DeepSpeed's own, so that one changed import is enough.
 import importlib
 from collections.abc import Callable
 from typing import Any
+from warnings import warn
 
 import torch.distributed as dist
 from torch import nn
@@ -27,7 +28,6 @@ from consensus_opt.integrations.deepspeed.checkpoints.saved_mean import (
 from consensus_opt.integrations.deepspeed.gradients import bucket_size
 from consensus_opt.integrations.deepspeed.optimizer import EngineOptimizer as EngineOptimizer
 from consensus_opt.integrations.deepspeed.replica import Replica
-from consensus_opt.log import warn
 from consensus_opt.optimizer.schedulers import scheduled_steps
 from consensus_opt.patching import patched
 

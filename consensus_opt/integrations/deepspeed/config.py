@@ -9,6 +9,7 @@ import re
 import sys
 from collections.abc import Mapping
 from typing import Any
+from warnings import warn
 
 import torch
 from torch import nn
@@ -16,7 +17,6 @@ from torch import nn
 from consensus_opt.advice import advice
 from consensus_opt.backends.replica_size import ranks_per_worker
 from consensus_opt.integrations.autopatch.block import BLOCK, OFF, at
-from consensus_opt.log import warn
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.split_models import how_split
 

@@ -8,11 +8,11 @@ model is computed from the master weights, so these take the new values while it
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+from warnings import warn
 
 import torch
 from torch import Tensor
 
-from consensus_opt.log import warn
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.loads import Loads, checksums
 

@@ -2,12 +2,12 @@
 
 import math
 import sys
+from warnings import warn
 
 import torch
 from torch import Tensor
 
 from consensus_opt.compression.checksums import checksum
-from consensus_opt.log import warn
 from consensus_opt.optimizer.mean_model.modes import Adapters, Modes
 from consensus_opt.optimizer.mean_model.snapshot import Snapshot
 from consensus_opt.rounds.parameters import Inventory

@@ -11,6 +11,7 @@ without any message, and may be missing: a script may save or load on rank 0 alo
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
+from warnings import warn
 
 import torch
 import torch.distributed as dist
@@ -18,7 +19,6 @@ from torch import Tensor, nn
 
 from consensus_opt.checkpoint import model_state, read, worker_name, write
 from consensus_opt.checkpoint.files import intact
-from consensus_opt.log import warn
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
 from consensus_opt.prefix.ddp import PrefixedHook, holding
 from consensus_opt.prefix.frameworks import marks

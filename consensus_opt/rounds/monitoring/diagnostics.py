@@ -2,13 +2,13 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
+from warnings import warn
 
 import torch
 from torch import Tensor
 
 from consensus_opt.advice import advice
 from consensus_opt.compression.checksums import checksum
-from consensus_opt.log import warn
 from consensus_opt.methods.force import Force
 from consensus_opt.rounds.agreement.handshake import Header, fingerprint
 from consensus_opt.rounds.engine import Engine

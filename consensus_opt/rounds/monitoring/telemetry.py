@@ -13,8 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
-
-from consensus_opt.log import warn
+from warnings import warn
 
 
 @dataclass(frozen=True)

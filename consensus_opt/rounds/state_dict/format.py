@@ -8,12 +8,12 @@ import json
 import re
 from contextlib import suppress
 from typing import Any
+from warnings import warn
 
 import numpy as np
 import torch
 
 from consensus_opt.compression.parameters import AnyCompressor, restored
-from consensus_opt.log import warn
 from consensus_opt.methods import Method
 from consensus_opt.methods.descent import Descent
 from consensus_opt.methods.description.writing import describe

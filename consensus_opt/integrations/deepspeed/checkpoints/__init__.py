@@ -11,6 +11,7 @@ from collections.abc import Collection
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
+from warnings import warn
 
 import torch
 import torch.distributed as dist
@@ -34,7 +35,6 @@ from consensus_opt.integrations.deepspeed.checkpoints.failures import (
 from consensus_opt.integrations.deepspeed.checkpoints.saves import WorkerFiles
 from consensus_opt.integrations.deepspeed.library import all_gather
 from consensus_opt.integrations.deepspeed.optimizer import EngineOptimizer
-from consensus_opt.log import warn
 from consensus_opt.migrations import deepspeed_folders
 from consensus_opt.optimizer import KEY
 from consensus_opt.patching import patched

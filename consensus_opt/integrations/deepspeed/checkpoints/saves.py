@@ -9,6 +9,7 @@ Each rank reads worker 0's marks and those of its own worker, so ranks agree wit
 import re
 from pathlib import Path
 from typing import Any, NamedTuple
+from warnings import warn
 from zipfile import is_zipfile
 
 import torch
@@ -18,7 +19,6 @@ from consensus_opt.checkpoint.marks import NO_MARK, mark_of
 from consensus_opt.integrations.deepspeed.checkpoints import layout
 from consensus_opt.integrations.deepspeed.checkpoints.failures import on_all_ranks
 from consensus_opt.integrations.deepspeed.library import all_gather
-from consensus_opt.log import warn
 from consensus_opt.migrations import deepspeed_folders
 
 MODEL_FILES = "*mp_rank_00_model_states.pt"
