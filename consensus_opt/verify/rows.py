@@ -1,6 +1,7 @@
 """The rows of ``verify``, in the order in which they run, and what each of them needs."""
 
 import os
+import shutil
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -199,6 +200,9 @@ def _lacks_kernels(source: Path, job: VerifyJob) -> str:
     if os.environ.get("CONSENSUS_OPT_KERNELS") == "0":
         return "CONSENSUS_OPT_KERNELS is 0"
     if job.device.type == "cuda":
+        compilers = [os.environ["CC"]] if "CC" in os.environ else ["gcc", "clang"]
+        if not any(map(shutil.which, compilers)):
+            return "Triton finds no C compiler; install gcc or clang, or name one in CC"
         return "" if find_spec("triton") else "Triton is not installed"
     return "" if is_built(source) else "they were not compiled; see consensus-opt doctor"
 

@@ -1,8 +1,10 @@
 """What the comparisons of ``verify`` let pass, also on a device that only calls itself a GPU."""
 
 import shutil
+import sys
 from collections.abc import Callable
 from dataclasses import replace
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -13,7 +15,7 @@ from torch import Tensor
 
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.prefix import command as run_command
-from consensus_opt.verify import local_steps, prefix
+from consensus_opt.verify import local_steps, prefix, rows, table
 from consensus_opt.verify.engines import Trained
 from consensus_opt.verify.job import VerifyJob
 from consensus_opt.verify.model import CPU, Data, Task, simulate
@@ -103,3 +105,20 @@ def test_a_command_that_lacks_its_sitecustomize_fails(
 ) -> None:
     monkeypatch.setattr(run_command, "__file__", shutil.copy(run_command.__file__, tmp_path))
     assert "it has no effect on a script" in prefix.check_command(VerifyJob(CPU, 60))
+
+
+@pytest.mark.parametrize("compiler", [None, "/no/such/cc"])
+def test_a_gpu_without_a_c_compiler_does_not_run_the_kernels(
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    compiler: str | None,
+) -> None:
+    monkeypatch.setattr(rows, "find_spec", lambda name: ModuleSpec(name, None))
+    monkeypatch.setattr(table, "versions", lambda _: sys.version)
+    monkeypatch.delenv("CC", raising=False)
+    monkeypatch.setenv(*(("CC", compiler) if compiler else ("PATH", str(tmp_path))))
+    assert table.run(VerifyJob(GPU, 60), rows.select(["kernels"]))
+    output = capsys.readouterr().out
+    assert output.count("Triton finds no C compiler") == 2
+    assert "0 passed, 0 failed, 2 not run" in output
