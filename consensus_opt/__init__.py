@@ -45,7 +45,7 @@ from consensus_opt.transports import StackedTransport, Transport
 
 pickles.install()
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 __all__ = [
     "AllReduce",

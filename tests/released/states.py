@@ -85,12 +85,18 @@ _NEW_IN_0_7 = {
     "changed": OneBit(co.controlled_streaming(share=0.25), True, 2, first=co.quantized_gradients()),
     "auto": OneBit(co.auto(link=30), True, 2, near=0.12, width=90),
 }
+_NEW_IN_0_8 = {
+    "measured_share": OneBit(co.controlled_streaming(share=0.25), True, 2),
+    "measured_low_rank": OneBit(_LOW_RANK(share=0.4), True, 2, width=40, depth=2),
+    "own_round_trip": OneBit(_LOW_RANK(share=0.2, round_trip=2), False, 3, width=68, depth=2),
+}
 ONE_BIT = {
     **_ONE_BIT_OF_0_3,
     "estimated_mean": OneBit(
         co.controlled_streaming(exact_mean=False, max_exchanges=0), True, 2, near=0.12, width=90
     ),
     **_NEW_IN_0_7,
+    **_NEW_IN_0_8,
 }
 _FIRST_QUANTIZED = {
     "gradients_two": OneBit(co.quantized_gradients(), True, 2, width=90),
@@ -161,6 +167,11 @@ RELEASES = {
     "0.7.0": [
         *product(["columns_three"], (*FORMS, "state_dict")),
         *product(_NEW_IN_0_7, ("checkpoint", "pickle", "state_dict")),
+        ("sharded", "fsdp"),
+    ],
+    "0.8.0": [
+        *product(("columns_three", "streaming_fp16", "overlapped"), (*FORMS, "state_dict")),
+        *product((*_NEW_IN_0_8, "control_adam", "auto"), ("checkpoint", "pickle", "state_dict")),
         ("sharded", "fsdp"),
     ],
 }

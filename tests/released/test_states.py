@@ -75,12 +75,14 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def earlier_rule(release: str, name: str) -> AbstractContextManager[Any] | None:
     """Return a context with the rule under which a training was saved, if that has changed."""
+    if release == "0.8.0":
+        return None
     if name == UNSCALED:
         return without_column_scales()
-    if name in FACTORS and name not in UNMEASURED:
-        return nullcontext()
     if name in UNMEASURED:
         return unmeasured_shortfall()
+    if name in FACTORS:
+        return released_bases()
     if release == "0.3.0" and name in NEAR:
         return released_rule()
     return capped_rate() if name in NEAR and states.ONE_BIT[name].with_adam else None
@@ -88,7 +90,8 @@ def earlier_rule(release: str, name: str) -> AbstractContextManager[Any] | None:
 
 @contextmanager
 def unmeasured_shortfall() -> Iterator[None]:
-    with capped_rate(), mock.patch.object(Motion, "shortfall", lambda _, n: math.sqrt(n)):
+    root = mock.patch.object(Motion, "shortfall", lambda _, n: math.sqrt(n))
+    with capped_rate(), root, released_bases():
         yield
 
 
@@ -107,7 +110,7 @@ def resume_all(rank: int, folder: Path, workers: int, chosen: list[Any]) -> dict
                 reached = run.train(states.END).numbers()
                 found[release, name, form, "today's rule"] = Resumed(reached, released)
                 if (rule := earlier_rule(release, name)) and (release, name, form) in EXACT:
-                    with rule, released_bases():
+                    with rule:
                         reached = states.load(place, name, form).train(states.END).numbers()
             except Exception as error:
                 raise AssertionError(f"{name} of {release} does not resume from {form}") from error
@@ -115,7 +118,7 @@ def resume_all(rank: int, folder: Path, workers: int, chosen: list[Any]) -> dict
             if name in states.ONE_BIT and form == "state_dict" and (release, name, form) in EXACT:
                 run = states.load(place, name, form)
                 run.optimizer.reset_memory()
-                with earlier_rule(release, name) or nullcontext(), released_bases():
+                with earlier_rule(release, name) or nullcontext():
                     reached = run.train(states.END).numbers()
                 found[release, name, "reset"] = Resumed(reached, released)
     return found
@@ -228,7 +231,7 @@ def resume_hook(rank: int, folder: Path) -> None:
     assert (states.hook_gradients(QuantizedState()) - released).abs().max() > 1e-4
 
 
-@pytest.mark.parametrize("release", ["0.5.0", "0.6.0", "0.7.0"])
+@pytest.mark.parametrize("release", ["0.5.0", "0.6.0", "0.7.0", "0.8.0"])
 def test_a_released_state_of_the_hook_keeps_its_residuals(folder: Path, release: str) -> None:
     run_ranks(states.RANKS, resume_hook, folder / release)
 
