@@ -22,12 +22,16 @@ class _RanksError(RuntimeError):
         self.ranks = ranks
 
 
-class RankMismatchError(_RanksError):
+class RankMismatchError(RuntimeError):
     """Ranks have different parameters, methods or clocks, or are in different calls.
 
     Attributes:
         ranks: The workers that differ from the majority, as far as they are known.
     """
+
+    def __init__(self, *args: object, ranks: tuple[int, ...] = ()) -> None:
+        super().__init__(*args)
+        self.ranks = ranks
 
 
 class PeerError(_RanksError):
