@@ -12,27 +12,18 @@ def refuse_gradient_options(
     """Raise ``ValueError`` for an option of Horovod's all-reduce that the method cannot follow."""
     compressions = [hvd.Compression.none]
     reason = "is for sending gradients, and here models are sent"
+    advice = "; to halve the bytes, pass compress='bf16' to the method"
     if method.keeps_workers_identical:
         compressions.append(hvd.Compression.fp16)
         reason = "is for Horovod's all-reduce, and quantized_gradients() takes a mean of its own"
+        advice = ", because the method compresses the gradients"
+    elif method.compress:
+        advice = f"; the method has compress={method.compress!r} already"
 
     if compression not in compressions:
-        name = "compression"
-        advice = _advice_on_compression(method)
-    elif op != hvd.Average:
-        name = "op"
+        raise ValueError(f"compression {reason}; leave it out{advice}")
+    if op != hvd.Average:
         advice = "; in place of hvd.Sum, multiply the loss by hvd.size()" if op == hvd.Sum else ""
-    elif predivide_factor != 1.0 and not method.keeps_workers_identical:
-        name = "gradient_predivide_factor"
-        advice = ""
-    else:
-        return
-    raise ValueError(f"{name} {reason}; leave it out{advice}")
-
-
-def _advice_on_compression(method: Method) -> str:
-    if method.keeps_workers_identical:
-        return ", because the method compresses the gradients"
-    if method.compress:
-        return f"; the method has compress={method.compress!r} already"
-    return "; to halve the bytes, pass compress='bf16' to the method"
+        raise ValueError(f"op {reason}; leave it out{advice}")
+    if predivide_factor != 1.0 and not method.keeps_workers_identical:
+        raise ValueError(f"gradient_predivide_factor {reason}; leave it out")
