@@ -51,7 +51,7 @@ class Masters:
         self._step = engine.step
         self._is_stage_3 = engine.zero_optimization_stage() == 3
         self._stage_3_group: dict[str, Any] = {}  # persistent: schedulers store values in it
-        self.lr = self.current_lr()
+        self.lr = Engine(engine.optimizer).lr()
         self.around_update: Callable[[], AbstractContextManager[None]] = nullcontext
         self.written = WrittenWeights(engine.optimizer, Engine(self).parameters)
 
@@ -147,9 +147,6 @@ class Masters:
         scale = float(optimizer.loss_scale) if scaled else 1.0
         return lambda: float(optimizer._global_grad_norm) / scale
 
-    def current_lr(self) -> float:
-        return max(float(g.get("lr", 0.0)) for g in self.engine.optimizer.param_groups)
-
 
 class DeepSpeedEngine(ReducingEngine):
     """The ``Engine`` through which rounds average the master weights of a DeepSpeed engine."""
@@ -181,7 +178,8 @@ class DeepSpeedEngine(ReducingEngine):
     def begin_step(self) -> bool:
         """Record the learning rate, unless gradients only accumulate."""
         if self.optimizer.steps_next:
-            self.optimizer.lr, self.optimizer.gradient_norm = self.optimizer.current_lr(), None
+            self.optimizer.lr = Engine(self.optimizer.engine.optimizer).lr()
+            self.optimizer.gradient_norm = None
         return self.optimizer.steps_next and super().begin_step()
 
     def around_update(
