@@ -21,7 +21,7 @@ from consensus_opt.backends.detect import refuse_to_train_alone
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.integrations.deepspeed import config as configuration
 from consensus_opt.integrations.deepspeed import library, patches
-from consensus_opt.integrations.deepspeed.checkpoints import keep_checkpoints
+from consensus_opt.integrations.deepspeed.checkpoints import Checkpoints
 from consensus_opt.integrations.deepspeed.checkpoints.saved_mean import (
     mean_state_dict as mean_state_dict,
 )
@@ -105,7 +105,7 @@ def start(arguments: dict[str, Any], *, _is_scripts_own: bool = True) -> tuple[A
     if steps := scheduled_steps(engine.lr_scheduler, steps_every_batch=True):
         consensus.expect_steps(steps)
     setattr(engine, _ATTRIBUTE, consensus)
-    keep_checkpoints(engine, consensus)
+    Checkpoints(engine, consensus)
     patches.share_writes(engine, consensus)
     patches.count_steps(engine, consensus)
     patches.count_whole_job(engine, transport.size)

@@ -45,16 +45,8 @@ _FOR_THE_MEAN = (
 )
 
 
-def keep_checkpoints(engine: Any, consensus: EngineOptimizer) -> None:
-    """Make the engine save and load its own worker, with the state of consensus."""
-    checkpoints = _Checkpoints(engine, consensus)
-    engine.save_checkpoint, engine.load_checkpoint = checkpoints.save, checkpoints.load
-    if engine.use_node_local_storage() and engine.mpu.get_data_parallel_rank() == 0:
-        engine.save_non_zero_checkpoint = True  # DeepSpeed would save one model for each node
-
-
-class _Checkpoints:
-    """``save_checkpoint`` and ``load_checkpoint`` of one worker's engine."""
+class Checkpoints:
+    """Makes an engine save and load its own worker, with the state of consensus."""
 
     def __init__(self, engine: Any, consensus: EngineOptimizer) -> None:
         self._engine = engine
@@ -63,6 +55,9 @@ class _Checkpoints:
         self._worker = consensus.transport.rank
         self._rank = engine.mpu.get_data_parallel_rank()
         self._leads_node = engine.local_rank <= 0 or dist.get_rank() == 0
+        engine.save_checkpoint, engine.load_checkpoint = self.save, self.load
+        if engine.use_node_local_storage() and self._rank == 0:
+            engine.save_non_zero_checkpoint = True  # DeepSpeed would save one model for each node
 
     def save(
         self,
