@@ -103,14 +103,6 @@ def deepspeed_config(accelerator: Any) -> dict[str, Any]:
     return {} if plugin is None else plugin.deepspeed_config
 
 
-def is_given(arguments: Mapping[str, Any]) -> bool:
-    """Return whether the configuration in these arguments of ``initialize`` has the block."""
-    try:
-        return read_config(arguments).get(BLOCK) is not None
-    except Exception:  # not ours to report: the call goes on to DeepSpeed, of whatever version
-        return False
-
-
 def is_disabled(config: Mapping[str, Any]) -> bool:
     """Return whether the block says ``"enabled": false``, as DeepSpeed's own blocks can."""
     block = config.get(BLOCK)

@@ -18,7 +18,11 @@ from consensus_opt.patching import after_import, rebind, wrap
 
 def read_block(arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
     """Give a call with the block to the adapter, and any other to DeepSpeed."""
-    if not block.is_given(arguments):
+    try:
+        config = block.read_config(arguments)
+    except Exception:  # not ours to report: the call goes on to DeepSpeed, of whatever version
+        config = {}
+    if config.get(block.BLOCK) is None:
         return plain()
     from consensus_opt.integrations.deepspeed import start
 
