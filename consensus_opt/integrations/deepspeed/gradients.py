@@ -78,7 +78,6 @@ class ZeROAverager(HookedAverager):
         self._edits = GradientEdits(zero, transport)
         self._make_plan()
 
-        self._may_overlap = True
         self._overlaps = False
         # Stage 1 reduces only after the pass, and turning its overlap_comm on would break
         # no_sync(). So this class hands it the gradients during the pass.
@@ -270,7 +269,6 @@ class ZeROAverager(HookedAverager):
 
     def _finish(self) -> None:
         """Send the remaining buckets, and wait until the shard holds the mean; collective."""
-        self.has_run = True
         if not self._slices:
             found = find_slices(self._zero, self._stage)
             self._slices = {self._names[id(parameter)]: own for parameter, own in found}
@@ -286,9 +284,8 @@ class ZeROAverager(HookedAverager):
                 if self._drives_reduction:
                     self._add_diverted(repeated)
                 self._average_again(repeated)
-        if repeated:
-            self._may_overlap = False
-        self._overlaps = self._may_overlap
+        self._overlaps = not repeated and (self._overlaps or not self.has_run)
+        self.has_run = True
         self._mark(is_averaged=True)
 
     @torch.no_grad()
