@@ -37,14 +37,8 @@ _OFFLOAD = (
     '{"device": "cpu"} alone'
 )
 
-_OFFLOADS = (
-    "offload_optimizer",
-    "cpu_offload",
-    "offload_param",
-    "cpu_offload_param",
-    "zenflow",
-    "reflow",
-)
+_OPTIMIZER_OFFLOADS = ("offload_optimizer", "cpu_offload")
+_OFFLOADS = (*_OPTIMIZER_OFFLOADS, "offload_param", "cpu_offload_param", "zenflow", "reflow")
 
 _REFUSED = {
     "tensor_parallel.autotp_size": _SPLIT,
@@ -113,8 +107,7 @@ def has_fp32_gradients(config: Mapping[str, Any]) -> bool:
 
 def offloads_optimizer(config: Mapping[str, Any]) -> bool:
     """Return whether ZeRO keeps the master weights and the optimizer's state off the GPU."""
-    keys = ("offload_optimizer", "cpu_offload")
-    return any(_is_on(at(config, f"zero_optimization.{key}")) for key in keys)
+    return any(_is_on(at(config, f"zero_optimization.{key}")) for key in _OPTIMIZER_OFFLOADS)
 
 
 def replica_size(config: Mapping[str, Any], given: Any, world: int, experts: int = 1) -> int:
@@ -178,7 +171,7 @@ def check_model(model: Any, mpu: Any, mesh_param: Any) -> None:
     recorder = sys.modules.get("deepspeed.runtime.tensor_parallel.init_utils")
     recorded = getattr(recorder, "_TP_MODEL_INIT_ARGS", None)
     if recorded and (recorded["tp_size"] > 1 or recorded["tp_group"] is not None):
-        raise ValueError(f"deepspeed.tp_model_init() cannot be combined with {_ours()}: {_SPLIT}")
+        raise _not_combined("deepspeed.tp_model_init()", _SPLIT)
 
 
 def check_optimizer(optimizer: Any, lr_scheduler: Any, config: Mapping[str, Any]) -> None:
@@ -239,8 +232,9 @@ def _method(name: str) -> str:
     return advice(f'"method": "{name}"', f"--method {name}")
 
 
-def _ours() -> str:
-    return advice(repr(BLOCK), "the prefix")
+def _not_combined(given: str, reason: str) -> ValueError:
+    ours = advice(repr(BLOCK), "the prefix")
+    return ValueError(f"{given} cannot be combined with {ours}: {reason}")
 
 
 def _is_used(config: Mapping[str, Any], path: str) -> bool:
@@ -253,13 +247,11 @@ def _refuse(config: Mapping[str, Any]) -> None:
     for path, reason in _REFUSED.items():
         splits_nothing = path.endswith("_size") and str(at(config, path)) == "1"
         if _is_used(config, path) and not splits_nothing:
-            raise ValueError(f"{path!r} cannot be combined with {_ours()}: {reason}")
+            raise _not_combined(repr(path), reason)
     offload = at(config, "zero_optimization.offload_optimizer")
     is_partial = at(offload, "ratio") is not None and float(offload["ratio"]) < 1
     if _is_on(offload) and (at(offload, "device") == "nvme" or is_partial):
-        raise ValueError(
-            f"'zero_optimization.offload_optimizer' cannot be combined with {_ours()}: {_OFFLOAD}"
-        )
+        raise _not_combined("'zero_optimization.offload_optimizer'", _OFFLOAD)
     kind = str(at(config, "optimizer.type"))
     if _COMPRESSED.search(kind):
         raise ValueError(
