@@ -167,7 +167,8 @@ def _worker_engine(
         replica.reshard(model, config)
         engine = _plain_engine(arguments | {"mpu": replica, "training_data": None}, config)[0]
     patches.check_names(engine)
-    replica.activate_in(engine, *patches.INSIDE_REPLICA)
+    for name in set(patches.INSIDE_REPLICA).intersection(dir(engine)):
+        setattr(engine, name, replica.activated()(getattr(engine, name)))
     return engine
 
 

@@ -76,11 +76,6 @@ class Replica:
         """Return a context or decorator in which this is DeepSpeed's global ``mpu``."""
         return patched(groups, mpu=self, **self._expert_groups)
 
-    def activate_in(self, engine: Any, *names: str) -> None:
-        """Be the global ``mpu`` whenever one of these methods runs, if the engine has it."""
-        for name in set(names).intersection(dir(engine)):
-            setattr(engine, name, self.activated()(getattr(engine, name)))
-
     def place_experts(self, sizes: Iterable[int], data_first: bool) -> None:
         """Create the process groups of MoE layers inside each replica; a collective call.
 
