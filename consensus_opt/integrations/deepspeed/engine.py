@@ -116,11 +116,9 @@ class Masters:
             self.regather()
         elif hasattr(optimizer, "update_lp_params"):
             optimizer.update_lp_params()
-        elif hasattr(optimizer, "fp16_groups"):
-            groups = zip(optimizer.fp16_groups, optimizer.param_groups, strict=True)
-            for weights, group in groups:
-                for weight, master in with_masters(weights, group["params"]).items():
-                    weight.copy_(master.view(weight.shape))
+        else:
+            for weight, master in with_masters(optimizer):
+                weight.copy_(master.view(weight.shape))
         self.written.note_rebuilt()
 
     def regather(self) -> None:

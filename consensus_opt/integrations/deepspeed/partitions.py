@@ -1,7 +1,7 @@
 """Where the values of each weight lie in an engine's master weights, at every ZeRO stage."""
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import torch
@@ -56,11 +56,13 @@ def _fragment(weight: Any) -> Piece:
     return Piece(weight, held, int(mapping.hp_fragment_address.start))
 
 
-def with_masters(weights: Sequence[Tensor], masters: Sequence[Tensor]) -> dict[Tensor, Tensor]:
+def with_masters(optimizer: Any) -> Iterator[tuple[Tensor, Tensor]]:
     """Pair the weights of a 16-bit optimizer with its masters, which may be one flat tensor."""
-    if len(masters) < len(weights):
-        masters = torch.split(masters[0].detach(), [each.numel() for each in weights])
-    return dict(zip(weights, masters, strict=True))
+    for number, weights in enumerate(getattr(optimizer, "fp16_groups", ())):
+        masters = optimizer.param_groups[number]["params"]
+        if len(masters) < len(weights):
+            masters = torch.split(masters[0].detach(), [each.numel() for each in weights])
+        yield from zip(weights, masters, strict=True)
 
 
 @torch.no_grad()
@@ -95,16 +97,13 @@ def stored_values(engine: Any) -> dict[Tensor, list[Tensor]]:
     Master weights count too, because half precision hides their low bits. Padding does not count,
     because ZeRO never clears it.
     """
-    zero = engine.optimizer
+    stage = engine.zero_optimization_stage()
+    if not stage:
+        return {weight: [weight, master] for weight, master in with_masters(engine.optimizer)}
     found: dict[Tensor, list[Tensor]] = {}
-    if stage := engine.zero_optimization_stage():
-        for master, pieces in masters_of(engine):
-            for each in pieces:
-                weight = each.weight
-                own = weight.ds_tensor.detach()[: len(each.held)] if stage == 3 else weight
-                found[weight] = [own, master.detach()[each.in_master]]
-    else:
-        for number, weights in enumerate(getattr(zero, "fp16_groups", ())):
-            pairs = with_masters(weights, zero.param_groups[number]["params"])
-            found |= {weight: [weight, master] for weight, master in pairs.items()}
+    for master, pieces in masters_of(engine):
+        for each in pieces:
+            weight = each.weight
+            own = weight.ds_tensor.detach()[: len(each.held)] if stage == 3 else weight
+            found[weight] = [own, master.detach()[each.in_master]]
     return found
