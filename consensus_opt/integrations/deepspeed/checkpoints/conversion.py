@@ -36,11 +36,7 @@ from consensus_opt.integrations.deepspeed.checkpoints import (
     saves,
     shards,
 )
-from consensus_opt.integrations.deepspeed.checkpoints.failures import (
-    ALL_RANKS,
-    deferring,
-    on_all_ranks,
-)
+from consensus_opt.integrations.deepspeed.checkpoints.failures import deferring, on_all_ranks
 from consensus_opt.integrations.deepspeed.checkpoints.saves import MODEL_FILES, OPTIMIZER_FILES
 from consensus_opt.integrations.deepspeed.library import all_gather, device_of_messages
 from consensus_opt.log import LOG
@@ -119,7 +115,7 @@ def contents_of(folder: Path, count: int, saved: Saved) -> checksums.Contents:
 
 def _collected(saved: Saved, stack: ExitStack) -> Path:
     """Return a folder with all shards, which exists until the stack is closed; collective."""
-    mark = ALL_RANKS.largest(new_mark())
+    mark = max(all_gather(new_mark()))
     with refusing(saved):
         home = _writable_folder(saved.folders[0].resolve().parent)
         draft = drafts.Draft(home, f"conversion-{mark:x}", mark)
