@@ -34,7 +34,12 @@ def follow(optimizer: ConsensusOptimizer) -> None:
     optimizer.register_step_post_hook(lambda *_: engine.watch(True))
     optimizer.register_load_state_dict_post_hook(lambda _: engine.watch(False))
     OPTIMIZERS.add(optimizer)
-    _register_handlers()
+    ours = {  # TorchState uses these handlers in place of Horovod's own
+        _elastic.ModelStateHandler: _ModelHandler,
+        _elastic.OptimizerStateHandler: _OptimizerHandler,
+    }
+    registry = _elastic.get_handler_registry()
+    _elastic.set_handler_registry([(kind, ours.get(known, known)) for kind, known in registry])
 
 
 @in_scripts_call(Call.COLLECTIVE)
@@ -105,16 +110,6 @@ def _load_inner(optimizer: ConsensusOptimizer, state: dict[str, Any]) -> None:
     optimizer.inner.load_state_dict(state_dicts.in_own_order(state, optimizer._keeper))
     state_dicts.take_carried(optimizer.inner)
     control_variates.restore(optimizer.workers.engine.state, own)
-
-
-def _register_handlers() -> None:
-    """Let ``TorchState`` use the handlers below in place of Horovod's own."""
-    ours = {
-        _elastic.ModelStateHandler: _ModelHandler,
-        _elastic.OptimizerStateHandler: _OptimizerHandler,
-    }
-    registry = _elastic.get_handler_registry()
-    _elastic.set_handler_registry([(kind, ours.get(known, known)) for kind, known in registry])
 
 
 class _ModelHandler(_elastic.ModelStateHandler):  # type: ignore[misc, name-defined]
