@@ -17,8 +17,12 @@ from torch import Tensor
 from consensus_opt.transports.point_to_point import AllToAll, PointToPoint
 from consensus_opt.transports.transport import Done, Pending, Then
 
-type _Output = tuple[Any, Any]
-"""The result of a stage, and on a GPU the event that marks the end of its kernels."""
+
+class _Output(NamedTuple):
+    """What a stage hands to the next one."""
+
+    result: Any
+    event: Any  # on a GPU it marks the end of the stage's kernels; otherwise None
 
 
 class _Duplex(NamedTuple):
@@ -96,15 +100,15 @@ class Stages:
         ready = torch.cuda.current_stream(device).record_event() if device.type == "cuda" else None
         sender = self._sender
         if self.first.waits_on_device and device.type == "cuda":
-            _, end = sender.run(lambda: receive(send()).wait(), device, ready)
-            return Then(Done(), lambda: _wait_for(end, device))
+            output = sender.run(lambda: receive(send()).wait(), device, ready)
+            return Then(Done(), lambda: _wait_for(output.event, device))
         if not self.first.takes_threads:
             pending = send()
             return Then(Done(), lambda: receive(pending).wait())
         sent = sender.thread.submit(sender.run, send, device, ready)
         received = self._receiver.follow(sent, receive, device)
         decoded = self._decoder.follow(received, lambda pending: pending.wait(), device)
-        return Then(Done(), lambda: _wait_for(decoded.result()[1], device))
+        return Then(Done(), lambda: _wait_for(decoded.result().event, device))
 
     def close(self) -> None:
         """End the threads, and close the transports that were made for them; nothing may run."""
@@ -132,8 +136,8 @@ class _Stage:
         """Run ``work`` in this stage's thread, on the result of the stage before."""
 
         def run() -> _Output:
-            result, event = before.result()
-            return self.run(lambda: work(result), device, event)
+            output = before.result()
+            return self.run(lambda: work(output.result), device, output.event)
 
         return self.thread.submit(run)
 
@@ -141,14 +145,15 @@ class _Stage:
     def run(self, work: Callable[[], Any], device: torch.device, after: Any) -> _Output:
         """Run ``work`` now; on a GPU its kernels go to the side stream, ``after`` an event."""
         if device.type != "cuda":
-            return work(), None
+            return _Output(work(), None)
         torch.cuda.set_device(device)  # a new thread would create a context on GPU 0
         if device not in self._streams:
             self._streams[device] = torch.cuda.Stream(device, priority=-1)  # type: ignore[no-untyped-call]
         stream = self._streams[device]
         stream.wait_event(after)
         with torch.cuda.stream(stream):
-            return work(), stream.record_event()
+            result = work()
+            return _Output(result, stream.record_event())
 
 
 def _wait_for(event: Any, device: torch.device) -> None:

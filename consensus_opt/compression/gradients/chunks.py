@@ -5,6 +5,7 @@ and the number of operations.
 """
 
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -13,8 +14,14 @@ from torch import Tensor
 from consensus_opt.compression.gradients.columns import BLOCK, Run, ceil_div
 from consensus_opt.compression.gradients.tables import Table
 
-type _Segment = tuple[Run, int, int, int]
-"""The part of a run in one chunk: the run, the offset in it, the size, and the row in the chunk."""
+
+class _Segment(NamedTuple):
+    """The part of a run that lies in one chunk."""
+
+    run: Run
+    offset: int  # the number of its first value in the run
+    size: int
+    row: int  # its first block in the chunk
 
 
 class Chunk:
@@ -90,7 +97,7 @@ def chunks_of(runs: Sequence[Run], most: int, device: torch.device) -> Iterator[
         offset = 0
         while offset < run.length:
             size = min(run.length - offset, (most - filled) * BLOCK)
-            segments.append((run, offset, size, filled))
+            segments.append(_Segment(run, offset, size, filled))
             offset += size
             filled += ceil_div(size, BLOCK)
             if filled == most:

@@ -5,7 +5,7 @@ Before encoding, two more launches find the exponents of the columns.
 
 from collections.abc import Sequence
 from importlib import import_module
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -18,6 +18,20 @@ from consensus_opt.compression.parameters.fused import OPTIONS
 
 ROWS = 16
 """The number of blocks in the tile of a Triton program; each of its 128 threads has 8 values."""
+
+
+class _RunEntry(NamedTuple):
+    """A run, as the kernels read it; ``kernels.py`` has a constant for each field."""
+
+    start: int
+    length: int
+    residual: int  # its first row in the residual
+    header: int  # the row of a message at which its header begins
+    codes: int  # the row at which its blocks begin
+    columns: int  # those of its gradient, without the gap
+    column: int  # that of its first value
+    top: int  # the index of its gradient's top among the exponents
+    gap: int
 
 
 class FusedCodec(Codec):
@@ -36,16 +50,16 @@ class FusedCodec(Codec):
                 self._exponents += 1 + run.columns
                 tiles = ceil_div(run.columns, BLOCK) * ceil_div(run.size, run.columns * ROWS)
                 self._gradients.add(tiles, (run.origin, run.size, run.columns, tops[run.origin]))
-            entry = (  # kernels.py has a constant for each field
-                run.start,
-                run.length,
-                residual,  # its first row in the residual
-                header,  # the row of a message at which its header begins
-                codes,  # the row at which its blocks begin
-                run.columns - run.gap,
-                (run.start - run.origin) % max(run.columns, 1),  # the column of its first value
-                tops.get(run.origin, 0),  # the index of its gradient's top among the exponents
-                run.gap,
+            entry = _RunEntry(
+                start=run.start,
+                length=run.length,
+                residual=residual,
+                header=header,
+                codes=codes,
+                columns=run.columns - run.gap,
+                column=(run.start - run.origin) % max(run.columns, 1),
+                top=tops.get(run.origin, 0),
+                gap=run.gap,
             )
             self._runs.add(ceil_div(run.blocks, ROWS), entry)
 

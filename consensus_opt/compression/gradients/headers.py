@@ -5,6 +5,7 @@ A bucket of a large job has thousands of runs. Tables of indices let one operati
 
 from collections.abc import Sequence
 from itertools import accumulate
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -14,8 +15,13 @@ from torch.nn.functional import pad
 from consensus_opt.compression.gradients.columns import BLOCK, MAX_EXPONENT, MAX_SHIFT, Header, Run
 from consensus_opt.compression.gradients.tables import Table
 
-type _Cycle = tuple[int, int, int]
-"""``(base, first, period)``: ``BLOCK`` indices, the i-th being ``base + (first + i) % period``."""
+
+class _Cycle(NamedTuple):
+    """``BLOCK`` indices, of which the i-th is ``base + (first + i) % period``."""
+
+    base: int
+    first: int
+    period: int
 
 
 class ColumnShifts:
@@ -25,8 +31,8 @@ class ColumnShifts:
         self._gradients = {run.origin: run for run in runs if run.width}  # any run of each
         columns = [run.columns for run in self._gradients.values()]
         bases = dict(zip(self._gradients, accumulate(columns, initial=0), strict=False))
-        rows: list[_Cycle] = [
-            (bases[run.origin], run.start - run.origin + row * BLOCK, run.columns)
+        rows = [
+            _Cycle(bases[run.origin], run.start - run.origin + row * BLOCK, run.columns)
             for run in runs
             for row in range(run.header_rows)
         ]
@@ -55,14 +61,14 @@ class ColumnFactors:
     """
 
     def __init__(self, runs: Sequence[Run], device: torch.device) -> None:
-        rows: list[_Cycle] = [(0, 0, 1)]  # the shift 0, for runs without columns
+        rows = [_Cycle(0, 0, 1)]  # the shift 0, for runs without columns
         starts = []
         base = 1
         for run in runs:
             offsets = np.arange(0, run.length, BLOCK)
             if run.width:
                 starts.append(len(rows) * BLOCK + offsets % run.width)
-                rows += [(base, row * BLOCK, run.width) for row in range(run.header_rows + 1)]
+                rows += [_Cycle(base, row * BLOCK, run.width) for row in range(run.header_rows + 1)]
                 base += run.header_rows * BLOCK
             else:
                 starts.append(np.zeros_like(offsets))

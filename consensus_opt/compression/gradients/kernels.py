@@ -33,7 +33,7 @@ MAX_SCALE_2 = tl.constexpr(codec.MAX_SCALES[2])
 MAX_SCALE_4 = tl.constexpr(codec.MAX_SCALES[4])
 MAX_SCALE_8 = tl.constexpr(codec.MAX_SCALES[8])
 
-# An entry of the table has the number of a run's first tile, and then these, from ``fused.py``.
+# An entry of the table has the number of a run's first tile, and then the fields of a _RunEntry.
 START = tl.constexpr(1)
 LENGTH = tl.constexpr(2)
 RESIDUAL = tl.constexpr(3)
