@@ -31,15 +31,14 @@ class ConsensusStrategy(DDPStrategy):
     optimizers: Any
     consensus_job: Any = None
 
-    def __new__(cls, *args: Any, **kwargs: Any) -> Any:
-        """Return a strategy of the kind whose arguments these are."""
-        if cls is ConsensusStrategy and "data_parallel_size" in kwargs:
-            return _ShardedStrategy(*args, **kwargs)
-        return super().__new__(cls)
-
     def __init__(
         self, method: MethodLike | None, consensus: Mapping[str, Any] | None = None, **kwargs: Any
     ) -> None:
+        if type(self) is ConsensusStrategy and "data_parallel_size" in kwargs:
+            sharded: Any = self
+            sharded.__class__ = _ShardedStrategy
+            sharded.__init__(method, consensus, **kwargs)
+            return
         super().__init__(**kwargs)
         require("lightning", DDPStrategy, "configure_ddp load_optimizer_state_dict")
         self._method = None if method is None else as_method(method)

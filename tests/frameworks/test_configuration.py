@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from lightning.pytorch import LightningModule
 from lightning.pytorch.cli import LightningCLI
+from lightning.pytorch.strategies import DDPStrategy
 
 from consensus_opt import local_sgd, quantized_gradients
 from consensus_opt.integrations.from_json import as_method
@@ -42,6 +43,13 @@ def test_lightning_cli_reads_each_spelling(method: Any) -> None:
     assert cli({"trainer": {"strategy": strategy}}).trainer.strategy._method == quantized_gradients(
         8
     )
+
+
+def test_lightning_cli_passes_the_arguments_of_ddp() -> None:
+    arguments = {"method": "auto", "process_group_backend": "gloo", "find_unused_parameters": True}
+    strategy = cli({"trainer": {"strategy": {"class_path": STRATEGY, "init_args": arguments}}})
+    assert isinstance(strategy.trainer.strategy, DDPStrategy)
+    assert strategy.trainer.strategy.process_group_backend == "gloo"
 
 
 def test_the_command_line_gives_options_and_its_saved_configuration_loads(tmp_path: Path) -> None:
