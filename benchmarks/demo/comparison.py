@@ -22,7 +22,7 @@ from benchmarks.network import loopback
 
 LINK = 10
 """The steps that an all-reduce takes."""
-_PLAIN_SECONDS = 80
+_PLAIN_SECONDS = 65
 """On a slow computer, the jobs take fewer steps, so that the plain one needs about this long."""
 _TRIAL_STEPS = 80
 _RESULT = re.compile(r"held-out loss (\S+) after (\S+) s")
