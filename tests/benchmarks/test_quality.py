@@ -53,10 +53,8 @@ TOY = Training(
     ids=["Muon, which torch computes in bf16", "Adafactor", "LAMB", "LARS"],
 )
 def test_an_optimizer_treats_each_stacked_worker_as_a_single_one(
-    stacked: Callable, single: Callable | None, shapes: list, tolerance: float
+    stacked: Callable, single: Callable, shapes: list, tolerance: float
 ) -> None:
-    if single is None:
-        pytest.skip("this torch has no Muon")
     torch.manual_seed(0)
     together = [nn.Parameter(torch.randn(3, *shape)) for shape in shapes]
     apart = [[nn.Parameter(row.clone()) for row in each.detach()] for each in together]
