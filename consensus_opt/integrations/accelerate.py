@@ -1,7 +1,6 @@
 """Hugging Face Accelerate: an ``Accelerator`` whose ``prepare`` applies a consensus method.
 
-Under DDP and FSDP2 it switches on the code of ``consensus-opt run``. Under DeepSpeed, the engine
-runs the method and saves the workers.
+It switches on the code of ``consensus-opt run``. Under DeepSpeed, it passes the method in a block.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,13 +11,8 @@ from typing import Any
 
 from torch import nn
 
-from consensus_opt.integrations.autopatch.block import (
-    BLOCK,
-    OPTIONS,
-    deepspeed_config,
-    is_disabled,
-    settings,
-)
+from consensus_opt.integrations.autopatch import block
+from consensus_opt.integrations.autopatch.block import BLOCK, deepspeed_config
 from consensus_opt.integrations.deepspeed import consensus_of
 from consensus_opt.integrations.from_json import MethodLike, as_method
 from consensus_opt.methods import Method
@@ -26,7 +20,7 @@ from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.schedulers import scheduled_steps
 from consensus_opt.patching import importing, patched, require
 from consensus_opt.prefix.hidden_optimizer import STEPS
-from consensus_opt.prefix.switch import JobOfClass, switch_on_for_deepspeed, switch_on_for_fsdp
+from consensus_opt.prefix.switch import JobOfClass, switch_on_for_fsdp
 
 with importing("accelerate", "pip install 'consensus-opt[huggingface]'"):
     import accelerate
@@ -109,12 +103,16 @@ class Accelerator(accelerate.Accelerator):
         extend(other, Accelerator)
         other.method = None if method is None else as_method(method)
         other.consensus = dict(consensus or {})
-        if config:
-            switch_on_for_deepspeed()
-        elif other.is_fsdp2:
+        if other.is_fsdp2:
             switch_on_for_fsdp(other.method, other.consensus)
-        else:
+        elif not config:
             other.consensus_job = JobOfClass(other.method, other.consensus)
+        elif not block.is_disabled(config):
+            other.consensus_job = JobOfClass(None, {})
+
+    @property
+    def _job_under_ddp(self) -> JobOfClass | None:
+        return None if deepspeed_config(self) else self.consensus_job
 
     def prepare(self, *args: Any, **kwargs: Any) -> Any:
         """Prepare as Accelerate does; the optimizers get their method once the DDP is there."""
@@ -127,12 +125,12 @@ class Accelerator(accelerate.Accelerator):
         self, model: nn.Module, device_placement: bool | None = None, evaluation_mode: bool = False
     ) -> Any:
         """Prepare a model, and wrap it in DDP unless it is."""
-        if self.consensus_job is None or evaluation_mode:
+        if self._job_under_ddp is None or evaluation_mode:
             return super().prepare_model(model, device_placement, evaluation_mode)
         in_ddp = any(isinstance(m, nn.parallel.DistributedDataParallel) for m in model.modules())
         if not in_ddp:
             vars(model).pop("_is_accelerate_prepared", None)  # set by an evaluation, without DDP
-        with self.consensus_job.making_ddp():
+        with self._job_under_ddp.making_ddp():
             return super().prepare_model(model, device_placement, evaluation_mode=in_ddp)
 
     def prepare_optimizer(self, optimizer: Any, device_placement: bool | None = None) -> Any:
@@ -148,10 +146,10 @@ class Accelerator(accelerate.Accelerator):
         return prepared
 
     def _adopt_optimizers(self) -> None:
-        if self.consensus_job is None or self._is_preparing:
+        if self._job_under_ddp is None or self._is_preparing:
             return
         for prepared in self._optimizers:
-            optimizer = self.consensus_job.adopt(prepared.optimizer)
+            optimizer = self._job_under_ddp.adopt(prepared.optimizer)
             prepared.__class__ = _Prepared
             for each in self._schedulers:
                 scheduled = getattr(each.scheduler, "optimizer", None)
@@ -167,39 +165,40 @@ class Accelerator(accelerate.Accelerator):
     def _prepare_deepspeed(self, *args: Any) -> Any:
         """Pass ``method`` and ``consensus`` to ``deepspeed.initialize`` through the block."""
         config = deepspeed_config(self)
-        already_prepared = len(self._optimizers)
         original = config.get(BLOCK)
-        block = config[BLOCK] = self._block(original)
+        if self.method is None and original is None:
+            return super()._prepare_deepspeed(*args)
+        already_prepared = len(self._optimizers)
+        is_disabled = block.is_disabled(config)
+        config[BLOCK] = {"enabled": False} if is_disabled else self._block(original)
         try:
-            prepared = super()._prepare_deepspeed(*args)
+            # The prefix leaves the engine to this object's job, and only says if it has no method.
+            with patched(block, handler=block.handler if is_disabled else None):
+                prepared = super()._prepare_deepspeed(*args)
         finally:
             config[BLOCK] = original
             if original is None:
                 del config[BLOCK]
-        if block is not None and not is_disabled({BLOCK: block}):
-            for optimizer in self._optimizers[already_prepared:]:
-                optimizer.__class__ = _PreparedEngine
-                optimizer._engine = self._models[-1]
-                for each in prepared:
-                    self._expect_steps(optimizer.consensus, each)
+        for optimizer in () if is_disabled else self._optimizers[already_prepared:]:
+            self.consensus_job = self.consensus_job or JobOfClass(None, {})  # for a further plugin
+            optimizer.__class__ = _PreparedEngine
+            optimizer._engine = self._models[-1]
+            self.consensus_job.adopt_engine(optimizer._engine, optimizer.consensus)
+            for each in prepared:
+                self._expect_steps(optimizer.consensus, each)
         return prepared
 
-    def _block(self, original: Any) -> Any:
+    def _block(self, original: Any) -> Mapping[str, Any]:
         """Return the block as a read-only mapping: Accelerate rejects "auto" inside a dict."""
-        if self.method is None and original is None:
-            return None
-        if is_disabled({BLOCK: original}):
-            return {"enabled": False}
-        original = settings(original or {})
-        block = {**original, **self.consensus}
-        if self.method is not None:
-            if twice := sorted(set(original) - {*OPTIONS, "enabled"}):
-                raise ValueError(
-                    f"method= is given, and the {BLOCK!r} block of the DeepSpeed configuration has "
-                    f"{', '.join(twice)}; describe the method in only one of the two places"
-                )
-            block["method"] = self.method
-        return MappingProxyType(block)
+        original = block.settings(original or {})
+        if self.method is None:
+            return MappingProxyType({**original, **self.consensus})
+        if twice := sorted(set(original) - {*block.OPTIONS, "enabled"}):
+            raise ValueError(
+                f"method= is given, and the {BLOCK!r} block of the DeepSpeed configuration has "
+                f"{', '.join(twice)}; describe the method in only one of the two places"
+            )
+        return MappingProxyType({**original, **self.consensus, "method": self.method})
 
     @property
     def consensus_optimizers(self) -> list[ConsensusOptimizer]:
@@ -225,9 +224,9 @@ class Accelerator(accelerate.Accelerator):
             if each.method.topology is not None or each.mean_model.in_place is not None
         ]
         with self._local_models("save_state()"):
-            if self.consensus_job is not None:
+            if self._job_under_ddp is not None:
                 for optimizer in needing_mean:
-                    self.consensus_job.use_true_mean(optimizer)
+                    self._job_under_ddp.use_true_mean(optimizer)
             return super().save_state(*args, **kwargs)
 
     def load_state(self, *args: Any, **kwargs: Any) -> None:

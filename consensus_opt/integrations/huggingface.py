@@ -1,24 +1,19 @@
 """Hugging Face Trainer with a consensus method.
 
-Its ``Accelerator`` switches on the code of ``consensus-opt run``. Under DeepSpeed, where the engine
-runs the method, this class forms the mean model for evaluations, ``save_model`` and the end. A
-plain Trainer whose DeepSpeed configuration has the block becomes this one (``autopatch/``).
+Its ``Accelerator`` switches on the code of ``consensus-opt run``. A plain Trainer whose DeepSpeed
+configuration has the block becomes this one (``autopatch/``).
 """
 
 from collections.abc import Mapping
 from typing import Any
 
 from consensus_opt.integrations.accelerate import Accelerator, averaged, extend
-from consensus_opt.integrations.autopatch.block import BLOCK, at, deepspeed_config
 from consensus_opt.integrations.from_json import MethodLike
-from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.patching import importing, patched, require
 from consensus_opt.prefix.frameworks.huggingface import load_renamed
-from consensus_opt.rounds.agreement.handshake import Call
 
 with importing("transformers", "pip install 'consensus-opt[huggingface]'"):
     from transformers import PreTrainedModel, Trainer, TrainerCallback
-    from transformers.trainer import _is_peft_model
 
 
 class ConsensusTrainer(Trainer):
@@ -35,8 +30,6 @@ class ConsensusTrainer(Trainer):
     """
 
     accelerator: Accelerator
-    model_wrapped: Any
-    workers_are_equal: bool = False
 
     def __init__(
         self,
@@ -53,8 +46,7 @@ class ConsensusTrainer(Trainer):
 
     def _join_callbacks(self) -> None:
         self.callback_handler.consensus_job = self.accelerator.consensus_job
-        # First, so that the on_train_end of other callbacks sees the mean model.
-        self.callback_handler.callbacks.insert(0, _BeginAndEnd(self))
+        self.callback_handler.callbacks.insert(0, _LogSummary(self))
 
     def create_accelerator_and_postprocess(self) -> None:
         """Let Trainer create its Accelerator, then convert that to this package's subclass."""
@@ -77,39 +69,19 @@ class ConsensusTrainer(Trainer):
             model = self.accelerator.prepare_model(model)
         return super()._wrap_model(model, training, *args, **kwargs)
 
-    def _needing_mean(self) -> list[ConsensusOptimizer]:
-        """Return the optimizers whose workers differ, and those that are schedule-free."""
-        return [
+    def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
+        """Evaluate or predict with the exact mean, or with a schedule-free optimizer's weights."""
+        needing_mean = [
             each
             for each in self.accelerator.consensus_optimizers
             if not each.workers.keeper.are_identical or each.mean_model.has_modes
         ]
-
-    def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
-        """Evaluate or predict with the mean model."""
         # Trainer calls optimizer.eval(), which would average the buffers of identical workers too.
-        with averaged(self._needing_mean()), patched(self.optimizer, eval=lambda: None):
+        with averaged(needing_mean), patched(self.optimizer, eval=lambda: None):
             return super().evaluation_loop(*args, **kwargs)
 
-    def save_model(self, *args: Any, **kwargs: Any) -> None:
-        """Save the mean model; under DeepSpeed that is collective while the workers differ."""
-        is_due = self.is_deepspeed_enabled and not (self.workers_are_equal or self._saves_shards())
-        optimizers = self._needing_mean() if is_due else []
-        for optimizer in optimizers:
-            if optimizer.mean_model.in_place is None:  # otherwise one rank alone may save it
-                optimizer.workers.handshake(Call.SAVE)
-        with averaged(optimizers):
-            super().save_model(*args, **kwargs)
-
-    def _saves_shards(self) -> bool:
-        """Return whether ``save_model`` writes a sharded checkpoint instead of a model."""
-        engine = self.deepspeed
-        if engine is None or engine.zero_optimization_stage() < 3:
-            return False
-        return not (engine.zero_gather_16bit_weights_on_model_save() or _is_peft_model(self.model))
-
     def _load_best_model(self) -> None:
-        """Load the best mean. DeepSpeed loads each worker, and ``on_train_end`` averages them."""
+        """Load the best mean. DeepSpeed loads each worker, and the loop's end averages them."""
         super()._load_best_model()
         if not self._is_sharded:
             load_renamed(self, str(self.state.best_model_checkpoint))
@@ -119,7 +91,7 @@ def _require_overridden() -> None:
     """An override that Trainer no longer calls would lose the workers' state without a word."""
     require("transformers", Trainer, "_save_optimizer_and_scheduler _load_optimizer_and_scheduler")
     require("transformers", Trainer, "create_accelerator_and_postprocess _wrap_model")
-    require("transformers", Trainer, "evaluation_loop save_model _load_best_model")
+    require("transformers", Trainer, "evaluation_loop _load_best_model")
     require("transformers", PreTrainedModel, "_hf_peft_config_loaded")
 
 
@@ -134,31 +106,12 @@ def adopt(trainer: Any) -> None:
         trainer._join_callbacks()
 
 
-class _BeginAndEnd(TrainerCallback):
-    """Gives an engine ``total_steps`` when training begins, and averages the workers at its end."""
+class _LogSummary(TrainerCallback):
+    """Logs the summary when training ends, and not only when the process does."""
 
     def __init__(self, trainer: ConsensusTrainer) -> None:
         self._trainer = trainer
 
-    def on_train_begin(self, args: Any, state: Any, *more: Any, **kwargs: Any) -> None:
-        """Set ``total_steps`` unless the user has; the clock includes earlier ``train()`` calls."""
-        self._trainer.workers_are_equal = False
-        accelerator = self._trainer.accelerator
-        config = deepspeed_config(accelerator)
-        is_given = at(config, f"{BLOCK}.total_steps") not in (None, "auto")
-        if (
-            config
-            and state.max_steps > 0
-            and not (is_given or "total_steps" in accelerator.consensus)
-        ):
-            for optimizer in accelerator.consensus_optimizers:
-                earlier = max(0, optimizer.clock - state.global_step)
-                optimizer.total_steps = earlier + state.max_steps
-
     def on_train_end(self, *args: Any, **kwargs: Any) -> None:
-        trainer = self._trainer
-        for optimizer in trainer._needing_mean() if trainer.is_deepspeed_enabled else ():
-            optimizer.synchronize()
-        for optimizer in trainer.accelerator.consensus_optimizers:
+        for optimizer in self._trainer.accelerator.consensus_optimizers:
             optimizer.log_summary()
-        trainer.workers_are_equal = True

@@ -222,7 +222,7 @@ class PrefixedJob:
         self._optimizers = 0
         self._logs.begin_training()
 
-    def follow_block(self, optimizer: ConsensusOptimizer, names_saved_model: bool) -> None:
+    def follow_block(self, optimizer: ConsensusOptimizer) -> None:
         """Apply ``--records`` and ``--total-steps``, if given, to the optimizer of a block."""
         monitor = optimizer.workers.monitor
         monitor.sinks = [*monitor.sinks, *self.sinks(self._optimizers)]
@@ -232,7 +232,7 @@ class PrefixedJob:
             return
         optimizer.total_steps = self.options.total_steps
         if optimizer.workers.has_rounds or optimizer.method.auto is not None:
-            self.training.follow(optimizer, names_saved_model=names_saved_model)
+            self.training.follow(optimizer)
 
     def sinks(self, number: int = 0) -> list[Sink]:
         """Return what writes this rank's records; each further optimizer has a numbered file."""

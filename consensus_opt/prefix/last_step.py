@@ -45,7 +45,6 @@ class _Progress:
         last_step: The step with which training should end, if that is known.
         loop: The number of the framework's loop from which it has its ``last_step``.
         needs_average: Whether the workers differ, and no later optimizer has taken over.
-        names_saved_model: Whether its first step says whose model the script saves.
         has_common_model: Whether the script reads the workers' mean after any step.
     """
 
@@ -55,7 +54,6 @@ class _Progress:
     last_step: int | None = None
     loop: int | None = None
     needs_average: bool = False
-    names_saved_model: bool = True
     has_common_model: bool = False
 
     @property
@@ -98,10 +96,14 @@ class Training:
     """The optimizers that take local steps in this process, and the length of their training.
 
     A script that ``is_edited`` for one of our classes can ask for the mean model itself.
+
+    Attributes:
+        own_lengths: The ``total_steps`` of each optimizer that the script or a block has made.
     """
 
     def __init__(self, total_steps: int | None, is_edited: bool = False) -> None:
         self.total_steps = total_steps
+        self.own_lengths: Any = WeakIdKeyDictionary()
         self._is_edited = is_edited
         self._length: _Length | None = None
         self._loop = 0
@@ -122,20 +124,19 @@ class Training:
             supervisor.use_true_mean()
 
     def end_loop(self) -> None:
-        """Average the workers after an early stop, unless they hold one model; collective."""
+        """Average workers that an early stop or a load of the best model left apart; collective."""
         for supervisor, progress in (self._in_loop or {}).items():
-            common_model = supervisor.common_model
-            if progress.needs_average:
+            if progress.needs_average or progress.has_ended:
                 if workers_differ(supervisor.optimizer.workers):
                     _average(supervisor.optimizer, supervisor)
-                common_model.note_equal()
+                supervisor.common_model.note_equal()
                 progress.needs_average = False
         self._in_loop = None
         self._length = None  # the script may go on with a loop of its own
 
-    def follow(self, optimizer: ConsensusOptimizer, names_saved_model: bool = True) -> Followed:
+    def follow(self, optimizer: ConsensusOptimizer) -> Followed:
         """Give an optimizer the length of training, and average the workers in its last step."""
-        followed = Followed(_Progress(names_saved_model=names_saved_model))
+        followed = Followed(_Progress())
         monitor = optimizer.workers.monitor
         monitor.saves.stop()
         optimizer.workers.context.diagnostics.watch(None)  # the first step may be the same on all
@@ -190,15 +191,16 @@ class Training:
         progress, supervisor = followed.progress, followed.supervisor
         if self._in_loop is not None and supervisor is not None:
             self._in_loop[supervisor] = progress
-        if progress.names_saved_model and optimizer.workers.has_rounds and progress.last_step:
+        if optimizer.workers.has_rounds and progress.last_step:
             caveat = "" if progress.has_common_model else _SAVES_OWN
             note = f"Step {progress.last_step} averages the workers.{caveat}"
             optimizer.workers.monitor.log.add_note(note)
 
     def last_step(self, optimizer: ConsensusOptimizer) -> int | None:
         """Return the clock at which training ends; raise if it is needed and unknown."""
-        if self.total_steps is not None:
-            return self.total_steps
+        given: int | None = self.total_steps or self.own_lengths.get(optimizer)
+        if given is not None:
+            return given
         if self._length is not None:
             in_earlier_loops = max(0, optimizer.clock - self._length.done)
             return in_earlier_loops + self._length.total

@@ -1,11 +1,12 @@
 """How ``ConsensusTrainer``, our ``Accelerator`` and ``ConsensusStrategy`` switch the prefix on.
 
-Under DDP each has a job of its own, so that whatever else the process trains stays as it is. Its
-optimizers are adopted ahead of their first step, because the script may call their methods.
+Under DDP and DeepSpeed each has a job of its own, so that whatever else the process trains stays as
+it is. Its optimizers are adopted ahead of their first step, because the script may call them.
 """
 
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
 from functools import partial
 from numbers import Integral
 from typing import Any
@@ -28,13 +29,9 @@ from consensus_opt.prefix.models import find_model
 from consensus_opt.prefix.options import Options
 from consensus_opt.rounds.broadcast import Broadcast
 from consensus_opt.rounds.engine import Engine
+lazy from consensus_opt.prefix.deepspeed import engines
 
 _OF_COMMAND = {"replica_size", "total_steps"}
-
-
-def switch_on_for_deepspeed() -> None:
-    """Let the frameworks log our curves and stop together; the engine itself runs the method."""
-    patches.patch_frameworks(patches.job_of_process())
 
 
 def switch_on_for_fsdp(method: Method, consensus: Mapping[str, Any]) -> None:
@@ -59,10 +56,10 @@ def _options(method: Method, consensus: Mapping[str, Any], may_change: bool) -> 
 
 
 class JobOfClass(PrefixedJob):
-    """The job of one of these objects under DDP. Make it before the framework makes its DDP.
+    """The job of one of these objects. Make it before the framework makes its DDP or its engine.
 
     Args:
-        method: None if the script wraps its optimizers itself.
+        method: None if the script wraps its optimizers itself, or DeepSpeed's engine has them.
         consensus: Further arguments of ConsensusOptimizer.
     """
 
@@ -99,13 +96,30 @@ class JobOfClass(PrefixedJob):
             )
         Connection.is_in_use = False  # the prefix need not yield to an optimizer that it follows
         if is_wrapped:
-            self.training.total_steps = self.training.total_steps or optimizer.total_steps
+            self.training.own_lengths[optimizer] = optimizer.total_steps
             self.follow(optimizer)
         adopted = optimizer if is_wrapped else self._hide(optimizer, size)
-        if adopted in self.followers:
-            adopted.mean_model.around = partial(self._without_common_model, ref(adopted))
-            wrap(adopted, "set_method", partial(self._set_method, adopted))
+        self._follow_calls(adopted)
         return adopted
+
+    def adopt_engine(self, engine: Any, optimizer: ConsensusOptimizer) -> None:
+        """Follow an engine of DeepSpeed that has got its method from a block; collective."""
+        self._of_process.yield_to_block()
+        Connection.is_in_use = False
+        of_command = self._of_process.options
+        self.options = replace(self.options, records=of_command.records)
+        self.training.total_steps = of_command.total_steps
+        if optimizer.workers.monitor.expected_steps is None:  # a scheduler's length is only a hint
+            self.training.own_lengths[optimizer] = optimizer.total_steps
+        engines.follow(self, engine)
+        self._follow_calls(optimizer)
+
+    def _follow_calls(self, optimizer: ConsensusOptimizer) -> None:
+        """Keep the common model right when the script asks for the mean, or for another method."""
+        if optimizer in self.followers:
+            around = partial(self._without_common_model, ref(optimizer))
+            wrap(optimizer.mean_model, "around", around)
+            wrap(optimizer, "set_method", partial(self._set_method, optimizer))
 
     def _hide(self, optimizer: Any, size: int | None) -> HiddenOptimizer:
         method: Any = self._method
@@ -136,15 +150,19 @@ class JobOfClass(PrefixedJob):
         self.resume_watch(optimizer.models)
 
     @contextmanager
-    def _without_common_model(self, optimizer: Any, is_permanent: bool) -> Iterator[None]:
+    def _without_common_model(
+        self, optimizer: Any, around: Any, is_permanent: bool
+    ) -> Iterator[None]:
         """Surround the optimizer's own mean model, which must not be taken for a script's write."""
         supervisor = self.followers[optimizer()]().supervisor
         if supervisor is None or not supervisor.common_model.is_available:
-            yield
+            with around(is_permanent):
+                yield
             return
         self.script.hide()
         supervisor.common_model.forget()
-        yield
+        with around(is_permanent):
+            yield
         if is_permanent:
             supervisor.common_model.note_equal()
         else:

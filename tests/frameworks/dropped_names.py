@@ -29,7 +29,6 @@ def adapters(folder: Path) -> dict[str, Any]:
     starts: dict[str, Callable[[], Any]] = {
         "transformers.Trainer._save_optimizer_and_scheduler": hugging_face,
         "transformers.Trainer._load_optimizer_and_scheduler": hugging_face,
-        "transformers.trainer._is_peft_model": hugging_face,
         "transformers.integrations.peft.PeftAdapterMixin._hf_peft_config_loaded": hugging_face,
         "lightning.pytorch.strategies.Strategy.load_optimizer_state_dict": strategies,
         "accelerate.Accelerator.register_load_state_pre_hook": lambda: huggingface.ConsensusTrainer(

@@ -122,10 +122,19 @@ def zero_trainer(stage: int, ours: bool, folder: Path) -> dict[str, Any]:
             self.optimizer = self.optimizer or sgd(self.model)[0]
             return self.optimizer
 
+    class Reader(TrainerCallback):
+        """Reads the weight before the first round, as a callback for a moving average would."""
+
+        def on_step_end(self, args: Any, state: Any, *_: Any, model: Any, **kwargs: Any) -> None:
+            if state.global_step == PERIOD - 1:
+                with import_module("deepspeed").zero.GatheredParameters(model.head.weight):
+                    model.head.seen["read"] = model.head.weight.detach().clone()
+
     def train(place: Path, resume: str | None = None) -> Any:
         file, model = config(folder, stage, None if ours else BLOCK, gather=not ours), Net()
         given = arguments(place, deepspeed=file, **({} if resume else FIRST_IS_BEST))
         trainer = Mine(model, given, None, data(), data(1), **(OURS if ours else {}))
+        trainer.add_callback(Reader())
         trainer.train(resume)
         trainer.evaluate()
         trainer.save_model(str(place / "final"))

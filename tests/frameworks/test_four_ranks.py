@@ -77,8 +77,13 @@ def test_a_node_is_a_worker_whose_groups_have_the_jobs_timeout(four: Any, name: 
 @pytest.mark.deepspeed
 @pytest.mark.parametrize("way", WAYS)
 @needs("zero_trainer_{way}")
-def test_trainer_rotates_and_ends_with_the_best_mean(four: Any, way: str) -> None:
-    for rank in results(four, f"zero_trainer_{way}"):
+def test_trainer_keeps_the_rule_rotates_and_ends_with_the_best_mean(four: Any, way: str) -> None:
+    ranks = results(four, f"zero_trainer_{way}")
+    own = torch.stack([rank["whole"]["weights"][(PERIOD - 1) * ACCUMULATE] for rank in ranks])
+    for rank in ranks:
+        assert torch.equal(rank["whole"]["read"], ranks[0]["whole"]["read"])
+        off, apart = ((each - own.mean(0)).norm() for each in (rank["whole"]["read"], own[0]))
+        assert off < apart / 2  # it is fetched in four bits
         best, _, at_the_end = rank["whole"]["evaluated"]
         torch.testing.assert_close([at_the_end, *rank["exported"]], [best] * 3)
         assert rank["kept"] == [f"checkpoint-{HALF}"]

@@ -1,6 +1,5 @@
 """Creates a script's engine with a ``"consensus"`` block, unless its configuration has one."""
 
-import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -18,7 +17,6 @@ from consensus_opt.prefix.deepspeed.weights import register_load_hook, supervise
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.notices import say_on_rank_0
 
-_SAVES_MEAN = "The workers' models differ. Trainer evaluates and exports their mean."
 _SAVES_OWN = (
     "The workers' models differ, and what the application evaluates or exports on rank 0 is worker "
     "0's. To export their mean, add --total-steps {} to consensus-opt run, so that the last step "
@@ -56,10 +54,15 @@ def initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[], 
     job.is_handled = True
     with block.only_config(arguments):
         result = start(arguments | {"config": config}, _is_scripts_own=False)
-    engine = result[0]
-    optimizer = consensus_of(engine)
-    log = optimizer.workers.monitor.log
+    log = consensus_of(result[0]).workers.monitor.log
     log.start_note = f"{workers.note} {log.start_note}".strip()
+    follow(job, result[0])
+    return result
+
+
+def follow(job: PrefixedJob, engine: Any) -> None:
+    """Keep the job's guarantees for an engine that has a method; collective."""
+    optimizer = consensus_of(engine)
     if job.options.has_local_steps:
         EngineNorm(engine, optimizer)
     job.follow(
@@ -68,19 +71,15 @@ def initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[], 
         on_supervised=lambda: supervise_engine(engine, job.script),
         register_load_hook=lambda hook: register_load_hook(engine, job.script, hook),
     )
-    return result
 
 
 def _start_with_scripts_block(job: PrefixedJob, arguments: dict[str, Any]) -> Any:
     """Create the engine. If its workers will differ, say which model the application exports."""
     result = start(arguments)
     optimizer = consensus_of(result[0])
-    is_trainer = "consensus_opt.integrations.huggingface" in sys.modules
-    has_line = is_trainer or job.options.total_steps is None
-    if has_line and optimizer.workers.has_rounds:
-        steps = optimizer.total_steps or "N"
-        say_on_rank_0(_SAVES_MEAN if is_trainer else _SAVES_OWN.format(steps))
-    job.follow_block(optimizer, names_saved_model=not has_line)
+    if job.options.total_steps is None and optimizer.workers.has_rounds:
+        say_on_rank_0(_SAVES_OWN.format(optimizer.total_steps or "N"))
+    job.follow_block(optimizer)
     return result
 
 

@@ -43,11 +43,6 @@ def install(job: PrefixedJob) -> None:
     patch("accelerate.accelerator", "Accelerator.load_state", _load_state)
 
 
-def _is_served(job: PrefixedJob, trainer: Any) -> bool:
-    """Tell whether this Trainer has a method; under DeepSpeed, ours has no job."""
-    return job.is_on or hasattr(trainer.accelerator, "consensus_optimizers")
-
-
 # ---------------------------------------------------------------------- Trainer's loop
 
 
@@ -71,7 +66,7 @@ def _evaluate(job: PrefixedJob, original: Any, trainer: Any, /, *args: Any, **kw
 def _log(
     job: PrefixedJob, original: Any, trainer: Any, /, logs: Any, *args: Any, **kwargs: Any
 ) -> Any:
-    if _is_served(job, trainer) and ("loss" in logs or "train_loss" in logs):
+    if job.serving(trainer.accelerator).is_on and ("loss" in logs or "train_loss" in logs):
         logs.update(latest_curves())
     return original(trainer, logs, *args, **kwargs)
 
@@ -79,7 +74,7 @@ def _log(
 def _wait_for_end_of_step(
     job: PrefixedJob, original: Any, callback: Any, /, *args: Any, **kwargs: Any
 ) -> None:
-    if not _is_served(job, callback.trainer):
+    if not job.serving(callback.trainer.accelerator).is_on:
         original(callback, *args, **kwargs)
 
 
@@ -88,7 +83,7 @@ def _stop_together(
 ) -> None:
     """After a round, save and stop if any rank has got SIGTERM: it comes in different steps."""
     trainer, manager = callback.trainer, callback.jit_manager
-    if not _is_served(job, trainer):
+    if not job.serving(trainer.accelerator).is_on:
         original(callback, args, state, control, **more)
         return
     accelerator = trainer.accelerator
