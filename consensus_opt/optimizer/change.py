@@ -154,6 +154,7 @@ class MethodChanges:
         context = keeper.context
         self._connection.note_method()
         context.engine.follow_method(context.method)
+        keeper.check_models()
         if self._loads is not None:
             self._loads.remove()
             self._loads = None

@@ -138,6 +138,9 @@ class Keeper(ABC):
     def note_load(self) -> None:
         """Take note that the optimizer has loaded a state, with or without ours."""
 
+    def check_models(self) -> None:
+        """Warn of layers that defeat the method."""
+
     def check_join(self) -> None:
         """Raise if a worker without data cannot take part in the method."""
 

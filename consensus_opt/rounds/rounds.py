@@ -19,11 +19,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
+from warnings import warn
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.profiler import record_function
 
+from consensus_opt.advice import advice
 from consensus_opt.backends.route import Route
 from consensus_opt.compression.parameters import check_transport, model_compressor
 from consensus_opt.methods import Method
@@ -455,6 +457,18 @@ class Rounds(Keeper):
 
     def check_route(self, route: Route) -> None:
         route.check_within_worker()
+
+    def check_models(self) -> None:
+        layers = (*model.modules() for model in self.context.inventory.models)
+        if any(isinstance(m, nn.SyncBatchNorm) and m.process_group is None for m in layers):
+            warn(
+                "model has SyncBatchNorm layers, which synchronize ranks in each forward and "
+                "backward pass, so that little is saved, and ranks with fewer batches are waited "
+                "for; leave convert_sync_batchnorm (often an option --sync-bn) out: each worker "
+                "then has statistics of its own"
+                + advice(", and averaged() those of the mean model"),
+                stacklevel=4,
+            )
 
     def route_gradients(self) -> None:
         self.route.within_worker()

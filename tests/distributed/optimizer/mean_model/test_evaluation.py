@@ -193,6 +193,12 @@ def test_ddp_that_finds_unused_parameters_does_not_talk_in_each_step() -> None:
         assert same(wrapped, bare)
 
 
+def test_layers_that_talk_in_each_pass_are_told_of_with_the_cure() -> None:
+    model = nn.Sequential(nn.Linear(6, 8), nn.SyncBatchNorm(8))
+    with pytest.warns(UserWarning, match="SyncBatchNorm.*leave convert_sync_batchnorm"):
+        ConsensusOptimizer(SGD(model.parameters(), 0.1), NEVER, model=model)
+
+
 def watch_a_loaded_optimizer(rank: int) -> list[str]:
     model = mlp()
     optimizer = ConsensusOptimizer(SGD(model.parameters(), 0.1), local_sgd(1), timeout=30)
