@@ -1,13 +1,15 @@
 """Notices, during the run, that a script saves one worker's model and never forms the mean.
 
 A call of ``state_dict()`` alone proves nothing: each rank may save its own state for an exact
-resume. The warning comes only if some workers do not make that call.
+resume. The warning comes only if the model is in evaluation mode, as after a validation, or if
+some workers do not make that call.
 """
 
 from contextlib import ExitStack
 from typing import Any
 
 import torch
+from torch import nn
 
 from consensus_opt.patching import WeakHook
 from consensus_opt.rounds.context import Context
@@ -24,8 +26,9 @@ class OwnSaves:
 
     def __init__(self, log: RunLog) -> None:
         self._log = log
+        self._layer: nn.Module | None = None
         self._hooks = ExitStack()
-        self._has_started = self._is_stopped = self._was_saved = False
+        self._has_started = self._is_stopped = self._was_saved = self._was_evaluated = False
 
     def start(self, context: Context) -> None:
         """Hook a layer, which ``state_dict()`` reaches through any wrapper of the model."""
@@ -35,11 +38,17 @@ class OwnSaves:
         modules = (*model.modules() for model in context.inventory.models[:1])
         layers = [module for module in modules if list(module.parameters(recurse=False))]
         if layers and not isinstance(layers[-1], torch.jit.ScriptModule):  # which takes no hooks
-            register: Any = layers[-1].register_state_dict_pre_hook
+            self._layer = layers[-1]
+            register: Any = self._layer.register_state_dict_pre_hook
             self._hooks.enter_context(register(WeakHook(self.note)))
 
     def note(self, *_: object) -> None:
-        self._was_saved |= self._has_started and not self._log.are_workers_equal
+        if self._has_started and not self._log.are_workers_equal:
+            self._was_saved = True
+            self._was_evaluated |= self._is_evaluating()
+
+    def _is_evaluating(self) -> bool:
+        return self._layer is not None and not self._layer.training
 
     def stop(self) -> None:
         """Remove the hook, and never warn."""
@@ -47,9 +56,16 @@ class OwnSaves:
         self._hooks.close()
 
     def check(self, context: Context) -> None:
-        """After a round, let the next header compare the saves since the last one."""
-        if self._is_stopped or context.is_elastic:  # there one node gives its state to a newcomer
+        """After a round, warn of the saves since the last one; the next header compares them."""
+        if self._is_stopped or not self._was_saved:
             return
-        if self._was_saved and not context.diagnostics.notes:  # other notes share the field
-            context.diagnostics.note("own model", _WARNING, "saved")
-            self._was_saved = False
+        diagnostics = context.diagnostics
+        if self._was_evaluated and not self._is_evaluating():
+            if context.is_rank_0:
+                diagnostics.warn_once("own model", _WARNING)
+            self.stop()
+        elif diagnostics.notes:  # other notes share the header's field: try later
+            return
+        elif not context.is_elastic:  # there one node gives its state to a newcomer
+            diagnostics.note("own model", _WARNING, "saved")
+        self._was_saved = self._was_evaluated = False

@@ -127,13 +127,13 @@ def as_the_guides_say(rank: int, saved: Any = None, loads_first: bool = True) ->
     return copy.deepcopy([each.state_dict() for each in (net, ema, optimizer)])
 
 
-def save_in_epochs(rank: int, save: Callable[[int, Any, Any], object]) -> None:
+def save_in_epochs(rank: int, save: Callable[[int, Any, Any], object], validates: bool) -> None:
     model = DDP(mlp())
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
     optimizer = ConsensusOptimizer(inner, controlled_streaming(), model=model, timeout=60)
     for _ in range(2):
         train(model.train(), optimizer, range(6), rank)
-        save(rank, model.module, optimizer)
+        save(rank, model.train(not validates).module, optimizer)
 
 
 def change_statistics(rank: int) -> None:
@@ -158,7 +158,10 @@ def run_scripts(rank: int, names: list[str], folder: Path) -> dict[str, list[str
         "wrapped, then loaded": partial(as_the_guides_say, rank, of_rank_0, False),
         "own states loaded, then wrapped": partial(as_the_guides_say, rank, own),
         "statistics changed": partial(change_statistics, rank),
-        **{name: partial(save_in_epochs, rank, save) for name, save in saves.items()},
+        "all save after a validation": partial(
+            save_in_epochs, rank, saves["each saves its own"], True
+        ),
+        **{name: partial(save_in_epochs, rank, save, False) for name, save in saves.items()},
     }
     return found | {name: told(script) for name, script in scripts.items() if name in names}
 
@@ -175,6 +178,7 @@ WARNED = [
     ("statistics changed", "1 tensors of the mean model were changed"),
     ("rank 0 saves", "has returned one worker's own model"),
     ("rank 0 saves weights", "has returned one worker's own model"),
+    ("all save after a validation", "has returned one worker's own model"),
 ]
 
 
