@@ -312,7 +312,7 @@ class Tuner:
         details = wording.of_data(findings.cosine, job.risk)
         if self._given_link is None:
             facts = wording.measured(members.climb, seen)
-            details = f"{wording.of_times(members.climb, seen, job.params)} {details}"
+            details = f"{wording.of_times(members.climb, seen, job.params, present)} {details}"
         option = f"--method '{as_call(chosen.method)}'"
         verdict = f"It chooses {option}{', so the workers take local steps' * chosen.streams}."
         if auto.decision and chosen == present and not (is_news and earlier):

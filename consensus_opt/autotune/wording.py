@@ -4,7 +4,7 @@ import math
 
 from consensus_opt.advice import advice
 from consensus_opt.autotune.climb import Climb, Seen
-from consensus_opt.autotune.ladder import FP32_BYTES
+from consensus_opt.autotune.ladder import FP32_BYTES, Rung
 from consensus_opt.autotune.optimizers import RISKS
 from consensus_opt.rounds.monitoring.wording import duration, speed
 
@@ -15,13 +15,18 @@ def measured(climb: Climb, seen: Seen) -> str:
     return f"has measured a link of {speed(climb.link.bandwidth)}{steps}"
 
 
-def of_times(climb: Climb, seen: Seen, params: int) -> str:
+def of_times(climb: Climb, seen: Seen, params: int, present: Rung) -> str:
     """Give the figures behind a choice, with the value for ``auto(link=)``."""
     text = f"A round trip takes {duration(2 * climb.link.latency)}."
     if seen.timing is not None:
         link = FP32_BYTES * params / climb.link.bandwidth / seen.timing.computed
         text += f" Steps compute for {duration(seen.timing.computed)}, which is link {link:.3g}."
-    return text
+    others = [
+        f"{name} {duration(each.timing.seconds)}"
+        for name, each in climb.trials.items()
+        if name != present.name and each.link.bandwidth == climb.link.bandwidth
+    ]
+    return f"{text} Other steps took: {', '.join(others)}." if others else text
 
 
 def of_data(cosine: float | None, risk: str) -> str:

@@ -17,6 +17,8 @@ from consensus_opt.rounds.monitoring.frozen import FrozenWeights
 from consensus_opt.rounds.monitoring.gradient_sample import GradientSample
 from consensus_opt.rounds.monitoring.risks import Risk
 
+PATIENCE = 10
+"""Rebuilt references before the warning."""
 _GOOD_RADIUS, _MAX_RADIUS = 1 / 5, 1 / 3
 """DPPF's radius over the parameters' norm: 0.2 was among the best, and 0.4 was worse."""
 _PLATEAU = 5
@@ -60,7 +62,7 @@ class Diagnostics:
         self._warned: set[str] = set()
         self._last_lr = 0.0
         self._equal_sample: int | None = None
-        self._rounds_at_peak = 0
+        self._rounds_at_peak = self._rebuilds = 0
 
     def watch(self, rows: Sequence[Tensor] | None) -> None:
         """Watch whether these parameters come to differ between ranks; None stops watching."""
@@ -143,6 +145,21 @@ class Diagnostics:
         pull, push = force.pull.bounds[1], force.push.bounds[1]
         if force.radius is None and max(push_now / _MAX_RADIUS, push) / pull > norm:
             self.warn_once("large radius", _large_radius(pull, push, norm))
+
+    def count_rebuild(self, is_rounded: bool) -> None:
+        """Count a reference that is rebuilt after a write by the script, and warn of many."""
+        self._rebuilds += 1
+        if self._rebuilds == PATIENCE:
+            how = advice(
+                "Write less often, apply a mask in the forward pass, or use streaming()",
+                "Use --method streaming",
+            )
+            warn(
+                f"the script has written parameters between steps {PATIENCE} times, and each such "
+                f"write costs one broadcast of the model in {'8 bits' if is_rounded else 'fp32'}. "
+                f"{how}, whose fp16 messages need no reference",
+                stacklevel=2,
+            )
 
     def warn_once(self, what: str, text: str) -> None:
         if what not in self._warned:

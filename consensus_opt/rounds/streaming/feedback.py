@@ -47,6 +47,8 @@ def observe(context: Context, state: State, plan: Plan) -> tuple[State, Tensor |
         state = state._replace(steering=steering)
         is_stale |= jumps or is_split
     if is_stale and state.compressors:
+        if is_written and context.is_rank_0:
+            context.diagnostics.count_rebuild(context.method.follows_link)
         if state.model_compressor is not None:
             x = context.participants(state.moved).x
             context.latest_mean.keep_reference(state.model_compressor, x, state.clock)

@@ -176,11 +176,15 @@ def test_the_smallest_weights_of_a_large_tensor_stay_pruned() -> None:
     assert not run.train(4, freeze(run, where)).x[0][:, where].any()
 
 
-def test_writes_to_a_scalar_become_routine() -> None:
+def test_writes_to_a_scalar_become_routine_and_many_large_ones_are_named() -> None:
     run = Run(controlled_streaming(), sizes=(4000, 1))
     for _ in range(6):
         run.train(10).x[1].data.mul_(0.999)
     assert len(rebuilt_at(run)) == 2
+    for _ in range(8):
+        run.train(9).x[0].data.mul_(0.999)
+    with pytest.warns(UserWarning, match="written parameters between steps 10 times"):
+        run.train(3)
 
 
 def test_a_write_that_changes_nothing_changes_no_bit() -> None:
