@@ -43,11 +43,15 @@ def steps(
         example = "by_time=True, or seconds"
         seconds = None if by_time is True else positive(by_time, "by_time", example)
         timing = keeper.context.method.timing
-        if keeper.context.method.round_trip > 1 or getattr(timing, "period", 4) < 4:
+        if keeper.context.method.round_trip > 1:
+            raise ValueError(
+                "by_time lets slow workers skip steps between rounds, and with round_trip a round "
+                "is in flight in every step; write local_sgd(period=16), or leave by_time out"
+            )
+        if getattr(timing, "period", 4) < 4:
             raise ValueError(
                 "by_time lets slow workers skip steps between rounds, and the method has "
-                f"{timing}; the period must be at least 4, and with round_trip a round is in "
-                "flight in every step; write local_sgd(period=16) or diloco()"
+                f"{timing}; the period must be at least 4; write local_sgd(period=16) or diloco()"
             )
         clocks = _ByTime(optimizer, stateful, seconds, stop, every).loop(clocks)
     optimizer.expect_steps(stop)
