@@ -19,7 +19,7 @@ MODULE = "tests.prefix.applications"
 PYTHON = [sys.executable, "-m", MODULE]
 BIN = Path(sys.executable).parent
 START = "Training starts on 2 workers of 1 rank"
-TOTALS = "Training with|Time: |Link: |Model: "
+TOTALS = "Training with|Time: |Link: |Model: |Advice: "
 PROFILE = "PATH HOME OMP_NUM_THREADS TORCH_EXTENSIONS_DIR DS_ACCELERATOR GLOO_SOCKET_IFNAME"
 """What a user's shell profile would set on each node."""
 PDSH = """#!/bin/bash

@@ -58,6 +58,7 @@ def test_a_slow_machine_is_named_once_and_the_frameworks_get_curves(
 ) -> None:
     output = output_of(*RUN, *flags, "--", *PYTHON, "frameworks", tmp_path)
     assert lines_of(output)["a slow machine"].count("Rank 1 is slow") == 1
+    assert "Advice: Speed up or replace the slow machine" in output
     assert "Plain DDP would take about" in output
     names = [f"consensus/{name}" for name in (measured, "link_bytes", "wait_share")]
 

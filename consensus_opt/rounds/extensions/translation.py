@@ -92,9 +92,15 @@ class Translation(Extension):
         for group in optimizer.param_groups:
             for name, value in _settings(optimizer, group, context.transport.size, factors).items():
                 if name not in self._named and _shown(value) != _shown(group[name]):
+                    change = f"{name} from {_shown(group[name])} to {_shown(value)}."
+                    if not self._named:
+                        change += (
+                            f" Later steps may differ; {type(optimizer).__name__}'s param_groups "
+                            f"keep your values, and {context.spell('translate', False)} turns "
+                            "this off."
+                        )
                     self._named.add(name)
-                    change = f"{name} from {_shown(group[name])} to {_shown(value)}"
-                    LOG.debug("consensus_opt: In step %d, rescaling changed %s.", step, change)
+                    LOG.debug("consensus_opt: In step %d, rescaling changed %s", step, change)
 
     def factors(self, context: Context, state: State, is_compiled: bool) -> Factors | None:
         """Return the factors, or None to keep the settings. A compiled step's rarely change."""

@@ -6,6 +6,7 @@ The log takes plain values, so that it serves a DDP hook as well as an optimizer
 import logging
 import sys
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -28,6 +29,8 @@ ADVICE = (
     "train() afterwards (under DeepSpeed, that optimizer is consensus_of(engine))"
 )
 _SPARSE_INTERVAL = 16
+_JUDGED_ROUNDS = 100
+"""The summary judges the distance by this many rounds, because that of one round is noisy."""
 _NOT_STARTED = JobDescription(Method(), "", 0, 1, 1, None, False, None)
 _CAUSES = (
     "The usual causes are a checkpoint that only some ranks have loaded, a learning rate or "
@@ -89,6 +92,7 @@ class RunLog:
         self._finished_at = 0
         self._last: RoundRecord | None = None
         self._measured: RoundRecord | None = None  # the last record with an estimated distance
+        self._over_target: deque[float] = deque(maxlen=_JUDGED_ROUNDS)  # distance / target
         self._stragglers = Stragglers()
         self.unread_checks: set[Callable[[], Difference | None]] = set()
         self._difference: Difference | None = None  # the first one
@@ -167,6 +171,7 @@ class RunLog:
         self._is_resumed = True
         self._last = None
         self._measured = None
+        self._over_target.clear()
         self._are_averaged = False
         self._local_ddp_bytes = self._ddp_bytes - self._gradient_bytes
         if job.method.auto is None or job.method.auto.decision is None:  # else it has its line
@@ -277,6 +282,8 @@ class RunLog:
         self._last_step = time.monotonic()
         if record.distance_source == "sketch":
             self._measured = record
+        if record.distance is not None and record.target:
+            self._over_target.append(record.distance / record.target)
         record = replace(
             record,
             method=job.method.name,
@@ -371,6 +378,8 @@ class RunLog:
 
     def _print_summary(self, level: int, verb: str) -> None:
         figures = self.figures()
+        method = self._job.method
+        is_auto = method.auto is not None
         ddp_bytes = self._ddp_bytes * self._job.ranks_per_worker
         seconds = self._last_step - self._began
         of_ddp = ""
@@ -378,15 +387,21 @@ class RunLog:
             computed = min(self._computed, seconds)
             of_ddp = summary.time_of_ddp(self._steps, computed, ddp_bytes, bandwidth)
             seconds += self._final_bytes / bandwidth
-        took = summary.time_taken(self._steps, seconds, figures["wait_share"])
+        waited = figures["wait_share"]
         sent = summary.link(figures["link_bytes"], self._probe_bytes, ddp_bytes, self.fetched_bytes)
         lines = [
             f"Training with {self._trainer} {verb} at step {self._clock}. Its method was "
-            f"{announced(self._job.method)}. {summary.measurement(figures)}",
-            f"Time: {took} {of_ddp}",
+            f"{announced(method)}. {summary.measurement(figures)}",
+            f"Time: {summary.time_taken(self._steps, seconds, waited)} {of_ddp}",
             f"Link: {sent}",
             f"Model: {self._name_model()}",
         ]
+        advice = summary.advice_on_time(seconds, waited, self._stragglers.cost, is_auto)
+        if not is_auto:  # accuracy matters more than time
+            limit = None if self._measured is None else self._measured.limit
+            advice = summary.advice_on_distance(self._over_target, limit) or advice
+        if advice:
+            lines.append(f"Advice: {advice}")
         self._print(level, "\nconsensus_opt: ".join(map(str.strip, lines)))
 
     def _name_model(self) -> str:

@@ -22,6 +22,11 @@ class Stragglers:
         self._costs = defaultdict[int, float](float)
         self._named: set[int] = set()
 
+    @property
+    def cost(self) -> float:
+        """The seconds for which the fastest worker has waited for those that were named."""
+        return sum(self._costs[worker] for worker in self._named)
+
     def add(self, worker: int, ranks: float, fastest: float, slowest: float, steps: float) -> str:
         """Count steps in which this worker of so many ranks was the slowest; warn once of each."""
         is_late = slowest > _SLOW * fastest + _NOISE

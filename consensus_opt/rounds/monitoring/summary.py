@@ -3,7 +3,15 @@
 from collections.abc import Sequence
 from statistics import median
 
-from consensus_opt.rounds.monitoring.wording import counted, duration, remedy_for, size_of, speed
+from consensus_opt.advice import advice
+from consensus_opt.rounds.monitoring.wording import (
+    LINK_REMEDY,
+    counted,
+    duration,
+    remedy_for,
+    size_of,
+    speed,
+)
 
 _HEALTHY = 2.5
 """A multiple of the target. Control itself allows up to ``BLOCKING_TARGET ** 2``, or 2.25."""
@@ -11,6 +19,8 @@ _FORWARD = 1 / 3
 """The share of a step before its backward pass, behind which DDP can hide no message."""
 _LEAST_PROBED = 10**6
 """For fewer bytes of gradients, the probe shows the link's latency more than its speed."""
+_MUCH, _LONG_ENOUGH = 0.25, 10.0
+"""Waiting for this share of the time gets advice, in a run of at least these seconds."""
 
 
 def measurement(figures: dict[str, float]) -> str:
@@ -62,3 +72,14 @@ def advice_on_distance(over_target: Sequence[float], limit: str | None) -> str:
         f"The distance stayed at {ratio:.2g} times its target, so the model may end worse "
         f"than DDP's; {remedy_for(limit)}."
     )
+
+
+def advice_on_time(seconds: float, wait_share: float, straggling: float, is_auto: bool) -> str:
+    """Blame a slow machine, which has cost ``straggling`` seconds, or else a slow link."""
+    if straggling:
+        cost = duration(min(straggling, seconds))
+        return f"Speed up or replace the slow machine, which has cost up to {cost}."
+    if wait_share < _MUCH or seconds < _LONG_ENOUGH:
+        return ""
+    to_auto = f"{advice('auto()', '--method auto')} fits the method to it"
+    return f"The link holds the job up; {LINK_REMEDY if is_auto else to_auto}."

@@ -2,6 +2,7 @@
 
 import gc
 import logging
+import re
 from functools import partial
 from typing import Any
 
@@ -13,6 +14,7 @@ from consensus_opt import (
     Method,
     RoundRecord,
     consensus_control,
+    controlled_streaming,
     diloco,
     dppf,
     gossip_sgd,
@@ -190,6 +192,26 @@ def test_healthy_endings_get_no_warning(caplog: pytest.LogCaptureFixture) -> Non
 
 
 @pytest.mark.parametrize(
+    ("method", "verdict"),
+    [
+        (controlled_streaming(), None),
+        (
+            controlled_streaming(tolerance=0.02, max_exchanges=1),
+            "The distance stayed.*limit max_exchanges=1",
+        ),
+        (streaming(), None),
+    ],
+    ids=["healthy", "limited", "no target"],
+)
+@pytest.mark.filterwarnings("ignore:the consensus distance")
+def test_the_summary_judges_the_distance(
+    method: Method, verdict: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    trained(method, 30).log_summary()
+    assert re.search(f"Advice: {verdict}", caplog.text) if verdict else "Advice" not in caplog.text
+
+
+@pytest.mark.parametrize(
     ("inner", "expected"),
     [
         (SGD, []),
@@ -209,6 +231,7 @@ def test_the_debug_log_names_only_what_was_rescaled(
     said = [line for line in caplog.messages if "escal" in line]
     assert len(said) == len(expected)
     assert all(part in line for part, line in zip(expected, said, strict=True))
+    assert [line for line in said if "translate=False turns this off" in line] == said[:1]
 
 
 def test_the_debug_log_names_the_step_in_which_the_rate_first_rises(

@@ -1,5 +1,7 @@
 """The sentences of the summary, the warning of a slow machine, and the count of a link's bytes."""
 
+from functools import partial
+
 import pytest
 import torch
 
@@ -23,7 +25,12 @@ def test_the_bytes_of_probes_are_no_part_of_the_share() -> None:
     )
 
 
-def test_a_distance_far_above_its_target_gets_advice() -> None:
+def test_only_long_waits_or_a_distance_far_above_its_target_get_advice() -> None:
+    advice = partial(summary.advice_on_time, straggling=0.0, is_auto=False)
+    assert advice(40.0, 0.0) == advice(2.0, 0.5) == ""
+    assert "auto() fits the method" in advice(40.0, 0.5)
+    assert "larger batches" in advice(40.0, 0.5, is_auto=True)
+    assert "slow machine, which has cost up to 20 s" in advice(40.0, 0.5, straggling=20.0)
     assert summary.advice_on_distance([2.4], "max_bytes=9") == ""
     assert "limit max_bytes=9" in summary.advice_on_distance([3.0], "max_bytes=9")
 
