@@ -101,7 +101,7 @@ class Choices:
         context = self._workers.context
         in_models = [*dict(model.named_parameters()) for model in context.inventory.models]
         names = *context.inventory.shared(), *in_models
-        may_differ = context.has_rounds or context.method.auto is not None
+        may_differ = self._workers.has_rounds or context.method.auto is not None
         if not (may_differ and any(".lora_E." in name for name in names)):
             return
         try:
@@ -115,7 +115,7 @@ class Choices:
     def _heed_risks(self) -> None:
         """Follow a local step, and fall back after it if that is due."""
         context = self._workers.context
-        if self.falls_back and context.has_rounds:
+        if self.falls_back and self._workers.has_rounds:
             self._member = self._member or Member(context)
             risk = self._member.note_step(self._workers.monitor.risk)
             if ends(risk, context.method):

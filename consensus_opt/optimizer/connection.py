@@ -88,10 +88,9 @@ class Connection:
 
     def note_method(self) -> None:
         """Leave word for a later wrapper of the inner optimizer."""
-        context = self._workers.context
-        if context.transport.size > 1 and isinstance(self._inner, Optimizer):
+        if self._workers.context.transport.size > 1 and isinstance(self._inner, Optimizer):
             owner = "script" if self._is_scripts_own else "prefix"
-            _ROUNDS_OF[self._inner] = owner if context.has_rounds else ""
+            _ROUNDS_OF[self._inner] = owner if self._workers.has_rounds else ""
 
     def find_transport(self) -> Transport:
         """Return the transport of an elastic job, or of the backend that runs in this process."""

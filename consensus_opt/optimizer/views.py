@@ -86,7 +86,7 @@ class Workers:
 
     @property
     def has_rounds(self) -> bool:
-        return self.keeper.context.has_rounds
+        return self.keeper.has_local_steps and self.context.has_peers
 
     @property
     def is_left_out(self) -> bool:

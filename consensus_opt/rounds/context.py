@@ -126,10 +126,9 @@ class Context:
         return min((weight.itemsize for weight in self.engine.weights()), default=None)
 
     @property
-    def has_rounds(self) -> bool:
-        """Whether there are, or may come, other workers to average parameters with."""
-        has_peers = self.transport.size > 1 or self.is_elastic
-        return has_peers and not self.method.keeps_workers_identical
+    def has_peers(self) -> bool:
+        """Whether there are, or may come, other workers."""
+        return self.transport.size > 1 or self.is_elastic
 
     def gradient_bytes(self, x: Buckets) -> int:
         """Return the size of the parameters' gradients, which have the dtype of the weights."""

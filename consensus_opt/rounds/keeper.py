@@ -265,6 +265,12 @@ class Keeper(ABC):
     def open_call_counter(self) -> None:
         """Begin to count the collective calls of a node whose ranks share their state."""
 
+    def watch_parameters(self) -> None:
+        """Watch whether local steps move the workers apart from their common start."""
+
+    def warn_of_learning(self, buffers: list[Tensor]) -> None:
+        """Warn if local steps have trained any of these buffers, in which the workers differ."""
+
     # ------------------------------------------------------------------ steps
 
     def skip_step(self) -> None:

@@ -86,7 +86,7 @@ class Plan(NamedTuple):
 
 def is_due(context: Context, state: State) -> bool:
     """Tell whether a round comes with the next step."""
-    return state.clock + 1 >= _next_round(context, state) and context.has_rounds
+    return state.clock + 1 >= _next_round(context, state) and context.has_peers
 
 
 def steps_without_round(context: Context, state: State) -> int:

@@ -40,6 +40,7 @@ from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.lone_loads import LoneLoads
+from consensus_opt.rounds.monitoring import unaveraged
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.plan import is_due, plan, steps_without_round
 from consensus_opt.rounds.state import NO_STEPS, State
@@ -170,7 +171,7 @@ class Rounds(Keeper):
         context.latest_mean.reset(self.state.clock)
         if context.times_link:
             context.timer.computation = Computation()
-        if (method.keeps or context.latest_mean.is_wanted) and context.has_rounds:
+        if (method.keeps or context.latest_mean.is_wanted) and context.has_peers:
             x = context.participants(self.state.moved).x
             x.load()
             context.latest_mean.of(method, x)
@@ -366,7 +367,7 @@ class Rounds(Keeper):
             self.assign(writes=writes.compared(parameters, is_first=self.state.clock == 1))
 
     def _note_values(self) -> None:
-        if self.context.method.adds_differences and self.context.has_rounds:
+        if self.context.method.adds_differences and self.context.has_peers:
             parameters = self.context.participants(self.state.moved)
             self.assign(writes=self.state.writes.noted(parameters))
 
@@ -437,6 +438,13 @@ class Rounds(Keeper):
 
     def open_call_counter(self) -> None:
         self._lone_loads.open_counter(self.context, self.state)
+
+    def watch_parameters(self) -> None:
+        if self.context.has_peers and not self.context.transport.batch:
+            self.context.diagnostics.watch(self.context.participants(self.state.moved).x.rows)
+
+    def warn_of_learning(self, buffers: list[Tensor]) -> None:
+        unaveraged.warn_of_learning(self.context, buffers)
 
     def begin_call(self) -> None:
         """Begin a step or another collective call; take back a load that the node has not made."""

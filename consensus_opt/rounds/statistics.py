@@ -29,13 +29,13 @@ class Measurements:
 
     def begin_step(self, context: Context, state: State, has_gradients: bool) -> Changes:
         """Measure the gradients now if they are final, and otherwise after the update."""
-        self._needs_gradient_norm = context.method.uses_gradients and context.has_rounds
+        self._needs_gradient_norm = context.method.uses_gradients and context.has_peers
         return self._gradient_norm(context, state) if has_gradients else {}
 
     def before_update(self, context: Context, state: State) -> None:
         if self.hides_next_update:
             self.hides_next_update = False
-        elif context.method.measures_updates and context.has_rounds:
+        elif context.method.measures_updates and context.has_peers:
             meter = context.participants(state.moved).meter
             self._before_update = None if meter is None else (meter, meter.sample())
 

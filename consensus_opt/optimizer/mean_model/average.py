@@ -19,7 +19,6 @@ from consensus_opt.optimizer.mean_model.batch_norm import Buffers, Recompute, ch
 from consensus_opt.optimizer.mean_model.buffers import (
     common_buffers,
     fit_spectral_norms,
-    warn_of_learning,
     without_mean,
     without_nan,
     without_statistics,
@@ -281,7 +280,7 @@ class MeanModel:
             unequal = differing(found, ranks, context.shards)
             unequal = without_nan(context, unequal, ranks)
             if self.keeper.state.clock and not others:
-                warn_of_learning(context, unequal)
+                self.keeper.warn_of_learning(unequal)
             of_worker_0 = without_mean(unequal, ranks)
             of_worker_0 |= {id(each): each for each in unequal if id(each) in others}
             self._mean([b for b in unequal if id(b) not in of_worker_0], ranks)

@@ -11,8 +11,6 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 from consensus_opt.advice import advice
 from consensus_opt.rounds.agreement.handshake import common
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.monitoring import unaveraged
-from consensus_opt.rounds.monitoring.risks import Risk, ends
 from consensus_opt.rounds.parameters import is_statistic
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.tensors import has_mean, layout, local, without_autocast
@@ -52,20 +50,6 @@ def without_statistics(models: Sequence[nn.Module]) -> set[int]:
         for name, buffer in module.named_buffers(recurse=False)
         if not is_statistic(module, name)
     }
-
-
-def warn_of_learning(context: Context, differing: Sequence[Tensor]) -> None:
-    """Warn if workers differ in buffers that are no statistics, and may have no useful mean.
-
-    Identical workers learn nearly the same ones, and real ranks that stream fall back on those.
-    """
-    falls_back = ends(Risk.BUFFERS, context.method) and not context.transport.batch
-    if falls_back or not context.has_rounds:
-        return
-    known = set(map(id, differing))
-    found = unaveraged.other_buffers(context) if differing else {}
-    if names := [name for name, b in found.items() if id(b) in known]:
-        context.diagnostics.warn_once("learning buffers", unaveraged.learning_buffers(names))
 
 
 def without_nan(

@@ -49,6 +49,7 @@ class Owner(Protocol):
     def reset_shared_state(self, why: str) -> None: ...
     def begin_call(self) -> None: ...
     def open_call_counter(self) -> None: ...
+    def watch_parameters(self) -> None: ...
 
 
 class Start(NamedTuple):
@@ -116,8 +117,7 @@ class Checks:
                 if refusal and any(each.requires_grad for each in unequal):
                     raise ValueError(refusal)
                 self._broadcast(unequal)
-            if not context.transport.batch and context.has_rounds:
-                context.diagnostics.watch(owner.context.participants(owner.state.moved).x.rows)
+            owner.watch_parameters()
             context.refresh()
 
     def before_call(self, call: Call, extra: Mapping[str, object] | None = None) -> Agreement:

@@ -112,7 +112,7 @@ class Check:
         diagnostics = context.diagnostics
         is_step = call is Call.STEP
         self._frozen: Callable[[], float] = float
-        if is_step and context.has_rounds and not context.transport.batch:
+        if is_step and context.has_peers and not context.transport.batch:
             frozen = diagnostics.frozen
             self._frozen = frozen.start_sketch(context.inventory, parameters.named, state.clock)
         is_watched = diagnostics.watched is not None and (is_step or state.clock == 0)

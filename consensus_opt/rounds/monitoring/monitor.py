@@ -118,7 +118,7 @@ class Monitor:
     def sketch_gradients(self, context: Context, route: Route) -> None:
         """Sketch the gradients of every step, for the rate and to find data that differ."""
         method = context.method
-        if not (context.has_rounds and (method.auto is not None or may_fall_back(method))):
+        if not (context.has_peers and (method.auto is not None or may_fall_back(method))):
             return
         batch = context.transport.batch
         # Names would seed other sketches under each engine, and so lead to other rates.

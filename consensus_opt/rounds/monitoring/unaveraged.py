@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from itertools import compress
 
 import torch
+from torch import Tensor
 from torch.optim import Optimizer
 
 from consensus_opt.advice import advice
@@ -94,6 +95,18 @@ def _check_updates_by_hand(context: Context, names: Sequence[str]) -> None:
             f"would drift apart in them: {', '.join(trained[:5])}. Give them to the wrapped "
             "optimizer, if need be with lr=0; if you do not train them, write requires_grad_(False)"
         )
+
+
+def warn_of_learning(context: Context, differing: Sequence[Tensor]) -> None:
+    """Warn if workers differ in buffers that are no statistics, and may have no useful mean.
+
+    Identical workers learn nearly the same ones, and real ranks that stream fall back on those.
+    """
+    falls_back = ends(Risk.BUFFERS, context.method) and not context.transport.batch
+    if differing and context.has_peers and not falls_back:
+        known = set(map(id, differing))
+        if names := [name for name, b in other_buffers(context).items() if id(b) in known]:
+            context.diagnostics.warn_once("learning buffers", learning_buffers(names))
 
 
 def learning_buffers(names: Sequence[str]) -> str:
