@@ -63,7 +63,7 @@ def save(
     """
     _check(optimizer, "save")
     optimizer.connect()  # the check of a round in flight may move the clock
-    shared.files_of(optimizer).agree_on_clock()
+    optimizer.workers.keeper.agree_on_clock()
     state = _step_folder(folder, optimizer.clock)
     return optimizer.workers.save_to(state, partial(_save, model, optimizer, extra, evaluate))
 
@@ -77,23 +77,22 @@ def _save(
     _check_readable(
         transport, extra=extra, model=model.state_dict(), optimizer=optimizer.state_dict()
     )
-    files = shared.files_of(optimizer)
     others = _extra_parameters(model, optimizer)
     with folders.saving(folder, _SAVED, folders.ranks_of(transport)) as saving:
         state = saving.target
         number, count = _file_index(model, optimizer)
         with optimizer.averaged():
-            frozen = files.write_mean(saving, optimizer.mean_model.state_dict_of(model))
+            frozen = shared.write_mean(optimizer, saving, optimizer.mean_model.state_dict_of(model))
             mean_of_others = copy.deepcopy(others.state_dict())
             if evaluate is not None:
                 evaluate()
-        identical = files.write_optimizer(saving)
+        own_state = shared.write_optimizer(optimizer, saving)
         with raise_on_all_ranks(transport, f"write {state}"):
             worker = {
                 "model": model_state.omit(model.state_dict(), frozen),
                 "others": others.state_dict(),
                 "mean of others": mean_of_others,
-                "optimizer": model_state.omit_from_optimizer(optimizer.state_dict(), identical),
+                "optimizer": own_state,
                 "extra": extra,
             }
             write(state / worker_name(number, count), marked(worker, saving.mark))
@@ -253,7 +252,7 @@ def _file_index(model: nn.Module, optimizer: ConsensusOptimizer) -> tuple[int, i
     The ranks of a worker share one, unless they have tensors or residuals of their own.
     """
     transport = optimizer.transport
-    has_own = _has_private(model, optimizer) or shared.files_of(optimizer).has_residuals
+    has_own = _has_private(model, optimizer) or optimizer.workers.keeper.has_residuals
     number, files = transport.rank, 1 if transport.batch else transport.size
     for inside in transport.levels()[:-1]:
         in_worker = bool(gather_numbers(inside, [has_own]).any())

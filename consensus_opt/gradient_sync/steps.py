@@ -49,6 +49,7 @@ class GradientSteps(Keeper):
     """The steps of a worker whose ``exchange`` keeps it identical to the others."""
 
     has_local_steps = False
+    has_residuals = True
     _follows_change = False  # whether the next step is the first after another method
     _may_be_replayed = False  # whether only a replay explains gradients that bypass the route
     _replays: Replays | None = None
@@ -237,6 +238,11 @@ class GradientSteps(Keeper):
         return self.exchange.latest_bits == 2
 
     # ------------------------------------------------------------------ checkpoints
+
+    def agree_on_clock(self) -> None:
+        with self.context.guard.hold():
+            self.checks.before_call(Call.SAVE)
+            self.checks.before_call(Call.START)  # takes the largest; they differ after a join
 
     def save(self) -> dict[str, Any]:
         saved = to_dict(self.context, self.state)

@@ -48,6 +48,7 @@ class Keeper(ABC):
         monitor: Writes records, log lines and warnings.
         route: Decides which ranks average their gradients.
         has_local_steps: Whether the method lets the workers differ.
+        has_residuals: Whether each rank of a worker saves other residuals.
         are_identical: Whether all workers are known to hold the same parameters and state.
         broadcast: Which tensors the workers take from rank 0.
         sketch: Under ``auto()``, it sketches the gradients before identical workers average them.
@@ -55,6 +56,7 @@ class Keeper(ABC):
     """
 
     has_local_steps = True
+    has_residuals = False
     are_identical = False
     broadcast = Broadcast.DEFAULT
     sketch: GradientSketch | None = None
@@ -134,6 +136,9 @@ class Keeper(ABC):
 
     def expect_ddp(self) -> None:
         """Prepare for a DDP that the script may make after the optimizer; collective."""
+
+    def agree_on_clock(self) -> None:
+        """Give all ranks one clock for a checkpoint, unless rounds have seen to that."""
 
     def note_load(self) -> None:
         """Take note that the optimizer has loaded a state, with or without ours."""
