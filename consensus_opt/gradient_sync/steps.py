@@ -90,6 +90,9 @@ class GradientSteps(Keeper):
         if transport.size > 1 or len(transport.levels()) > 1:
             route.check_across_workers()
 
+    def needed_layout(self, route: Route) -> dict[str, object]:
+        return route.layout()
+
     def check_join(self) -> None:
         if self.context.transport.size > 1:
             raise RuntimeError(

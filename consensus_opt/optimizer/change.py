@@ -86,8 +86,7 @@ class MethodChanges:
         except (TypeError, ValueError, RuntimeError) as error:
             self._workers.handshake(Call.SET_METHOD, {"new method": text, "obstacle": error})
             raise
-        joins_workers = self._workers.keeper.has_local_steps and not new.has_local_steps
-        layout = self._workers.keeper.route.layout() if joins_workers else {}
+        layout = new.needed_layout(self._workers.keeper.route)
         agreed = self._workers.handshake(Call.SET_METHOD, {"new method": text, **layout})
         if are_same(method, self._workers.context.method):
             return

@@ -193,6 +193,10 @@ class Keeper(ABC):
         self.monitor = old.monitor
         self.monitor.change_method(self.context, self.state)
 
+    def needed_layout(self, route: Route) -> dict[str, object]:
+        """Describe what has to be equal in all workers before this keeper takes over a route."""
+        return {}
+
     def inherit(self, old: Keeper) -> None:
         """Keep what all workers share of the old method's state, after a change on all ranks."""
 

@@ -148,7 +148,7 @@ class DDPRoute(Route):
 
     def layout(self) -> dict[str, object]:
         """Describe the buckets, which each worker of several ranks has ordered by itself."""
-        if self._group is None:
+        if self._group is None or self._exchange is not None:
             return {}
         rebuilt = [each for each in self._finder.existing() if each._has_rebuilt_buckets]
         orders = sorted(map(_order_of_buckets, rebuilt))
