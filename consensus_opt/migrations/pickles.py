@@ -7,7 +7,6 @@ calls :func:`install`. A class that users may have pickled gets a row here when 
 import pkgutil
 import sys
 from functools import partial
-from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
@@ -60,23 +59,8 @@ def _find(module: str, name: str) -> object:
     return pkgutil.resolve_name(f"consensus_opt.{_OLD_MODULES[module][name]}")
 
 
-class _OldModules:
-    """Finds and loads an old module that has no file any more."""
-
-    def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
-        loader: Any = self
-        return ModuleSpec(name, loader, is_package=True) if name in _OLD_MODULES else None
-
-    def create_module(self, spec: ModuleSpec) -> None:
-        """Let Python make an empty module."""
-
-    def exec_module(self, module: ModuleType) -> None:
-        vars(module)["__getattr__"] = partial(_find, module.__name__)
-
-
 def install() -> None:
     """Serve the old paths. Call it after the package has imported those that still exist."""
-    finder = _OldModules()
-    sys.meta_path.append(finder)
-    for name in _OLD_MODULES.keys() & sys.modules.keys():
-        finder.exec_module(sys.modules[name])
+    for name in _OLD_MODULES:
+        module = sys.modules.setdefault(name, ModuleType(name))
+        vars(module)["__getattr__"] = partial(_find, name)

@@ -11,9 +11,6 @@ from benchmarks.rounds import against, cpu_time, runs
 from benchmarks.rounds.__main__ import main
 
 COUNTING = """
-import sys
-assert sum(hook.__module__ == "consensus_opt.migrations.pickles" for hook in sys.meta_path) == 1
-
 class ConsensusOptimizer(ConsensusOptimizer):
     def step(self):
         with open({file!r}, "a") as file:
