@@ -67,8 +67,9 @@ class MethodChanges:
             self.settle()
         keeper = self._workers.keeper
         keeper.route.before_step()
-        if scaled and not keeper.are_identical:
-            self._find_scalers()
+        are_known = self._scalers is not None and all(each() for each in self._scalers)
+        if scaled and not (are_known or keeper.are_identical):  # only now do they know the wrapper
+            self._scalers = [ref(each) for each in scalers_of(self._optimizer())]
         if keeper.is_apart:
             self._make_identical()
             keeper.are_identical = True
@@ -184,13 +185,6 @@ class MethodChanges:
         if self._workers.context.saves_method != (text is not None):
             self._workers.keeper.configure(saves_method=text is not None)
         return False
-
-    # ------------------------------------------------------------------ identical workers
-
-    def _find_scalers(self) -> None:
-        """In a step under ``GradScaler``, remember it: only now does it know this optimizer."""
-        if self._scalers is None or any(each() is None for each in self._scalers):
-            self._scalers = [ref(each) for each in scalers_of(self._optimizer())]
 
     def _make_identical(self) -> None:
         """Give all workers the mean model and moments, and all else from worker 0; collective."""

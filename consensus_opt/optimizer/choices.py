@@ -17,11 +17,11 @@ from consensus_opt.autotune.tuner import Tuner
 from consensus_opt.gradient_sync.identical import average_differing
 from consensus_opt.methods import Method, recipes
 from consensus_opt.optimizer.change import MethodChanges
-from consensus_opt.optimizer.side_by_side import Member
 from consensus_opt.optimizer.views import Workers
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring.risks import WORDING, Risk, ends
+from consensus_opt.rounds.side_by_side import Member
 
 
 class Choices:
@@ -50,23 +50,19 @@ class Choices:
 
     def after_step(self) -> None:
         """Take note of a step, and defer the change that is due until its hooks have run."""
-        if self._workers.context.method.auto is not None:
-            self._tune()
+        keeper = self._workers.keeper
+        if keeper.context.method.auto is not None and keeper.context.transport.size > 1:
+            self.tuner = self.tuner or Tuner(keeper)
+            if self.tuner.note_step(keeper):
+                self._optimizer._defer(self._choose_method)
+            else:
+                self.tuner.prepare_step(keeper)
         self._heed_risks()
 
     def refuse_risk(self) -> None:
         """Raise if the job should fall back, on a rank that has no further step for that."""
         if self._member is not None and (risk := self._workers.monitor.risk):
             raise self._refusal(risk, "")
-
-    def _tune(self) -> None:
-        """Under ``auto()``, follow a step, and choose the method after it if that is due."""
-        if self._workers.context.transport.size > 1:
-            self.tuner = self.tuner or Tuner(self._workers.keeper)
-            if self.tuner.note_step(self._workers.keeper):
-                self._optimizer._defer(self._choose_method)
-            else:
-                self.tuner.prepare_step(self._workers.keeper)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _choose_method(self) -> None:

@@ -55,6 +55,7 @@ class Workers:
 
     Attributes:
         keeper: Takes the steps of the present method; a change of the method replaces it.
+        skips_update: Lets the coming step leave out the inner update; its round still runs.
     """
 
     def __init__(self, keeper: Keeper) -> None:
@@ -115,10 +116,6 @@ class Workers:
         self.keeper.drop_flight()
         self.keeper.assign(clock=clock)
         self.keeper.begin_period(clock)
-
-    def skip_update(self) -> None:
-        """Let the coming step leave out the inner optimizer's update; its round still runs."""
-        self.skips_update = True
 
     def with_state(self, inner: dict[str, Any]) -> dict[str, Any]:
         """Return a state dict of the inner optimizer, with the method's state added."""

@@ -40,8 +40,7 @@ class Flight:
     Attributes:
         gives_average: Whether each worker ends exactly at the average.
         bytes_sent: Payload of this round, once it is applied.
-        request: As in the headers' ``Agreement``.
-        risk: Likewise.
+        agreed: What the headers say, from ``note`` on.
     """
 
     def __init__(self, context: Context, start: State, plan: Plan, write_back: WriteBack) -> None:
@@ -50,8 +49,6 @@ class Flight:
         self.plan = plan
         self.write_back = write_back
         self.bytes_sent = 0
-        self.request = 0
-        self.risk = 0
         self._is_gathered = False
         self._timed = context.timer.latest_round if context.times_link else None
         x = write_back.parameters
@@ -131,8 +128,7 @@ class Flight:
 
         A round that went ahead was planned with this rank's own learning rate.
         """
-        self.request = agreed.request
-        self.risk = agreed.risk
+        self.agreed = agreed
         if agreed.measurements is not None:
             measured = meter.read(
                 agreed, self.context.method, parts.cycle(self.context, self.start)
@@ -141,13 +137,10 @@ class Flight:
             self.plan = self.plan._replace(measured=measured, lr=agreed.lr, changes=changes)
 
     def _on_arrival(self) -> None:
-        self._count_bytes()
-        if self._timed is not None:
-            self._timed.note_arrival(self._phases, overlaps=self.context.join is None)
-
-    def _count_bytes(self) -> None:
         """Stop counting: other calls may send between a round's last bucket and its write-back."""
         self.bytes_sent += self.context.traffic()[0]
+        if self._timed is not None:
+            self._timed.note_arrival(self._phases, overlaps=self.context.join is None)
 
     def _buckets(self) -> Iterator[Iterator[Pending]]:
         """Yield a generator for each bucket; once exhausted, it holds no reference to the round."""
@@ -246,7 +239,7 @@ class Flight:
         with self.write_back.applying(parameters, self._finish):
             yield
             self._keep_mean(parameters)
-        self._count_bytes()
+        self.bytes_sent += self.context.traffic()[0]
         parameters.store()
 
     def _keep_mean(self, parameters: Buckets) -> None:

@@ -46,7 +46,8 @@ from consensus_opt.rounds.plan import is_due, plan, steps_without_round
 from consensus_opt.rounds.state import NO_STEPS, State
 from consensus_opt.rounds.state_dict.format import from_dict, to_dict, warn_of_loss
 from consensus_opt.rounds.step_timer import Computation
-from consensus_opt.rounds.streaming import ahead, feedback
+from consensus_opt.rounds.streaming import feedback
+from consensus_opt.rounds.streaming.ahead import AgreedLayout
 from consensus_opt.rounds.streaming.parts import is_awaited, part_of, repeats
 from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.rounds.write_back import write_back_for
@@ -243,7 +244,8 @@ class Rounds(Keeper):
         self._flight = flight if background else None
         self.checks.deferred = None if check is None else Deferred(check, flight)
         self.assign(**planned.changes, launched=at if background else None)
-        ahead.note_layout(context, self.state, x)
+        if context.method.adds_differences:  # only these can be discarded, and so be sent ahead
+            context.transport.agreed = AgreedLayout(context.method, x, self.state.compressors)
         flight.launch(sends, check)
         flight.note(agreed)
         return flight

@@ -90,7 +90,7 @@ class BadSteps:
             return True
         self.clear(is_reported=False)
         self.has_shown = False  # the backward pass of a closure is no sign of a skip
-        self._workers.skip_update()
+        self._workers.skips_update = True
         return False
 
     def after_step(self, ends_skip: bool) -> None:

@@ -1,6 +1,5 @@
 """Collective calls by which ranks agree on which tensors they send, and in what order."""
 
-import json
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -13,7 +12,7 @@ from consensus_opt.rounds.agreement.handshake import common
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.monitoring.diagnostics import sample
 from consensus_opt.rounds.parameters import Named
-from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
+from consensus_opt.transports.raise_on_all_ranks import gather_json, gather_numbers
 from consensus_opt.transports.tensors import distinct, has_mean, in_memory_order, layout
 from consensus_opt.transports.transport import Transport
 
@@ -35,8 +34,7 @@ def differing(
         return []
     positions = _differing_positions(tensors, levels) if tensors else []
     if shards is not None and shards.size > 1:
-        of_shards = gather_texts(shards, json.dumps(positions))
-        positions = [*json.loads(text) for text in of_shards]
+        positions = [*each for each in gather_json(shards, positions)]
     unequal = set(positions)
     return distinct(tensor for position, tensor in enumerate(tensors) if position in unequal)
 

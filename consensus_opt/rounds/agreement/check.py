@@ -4,7 +4,6 @@ A check sends messages in ``start``, ``wait`` and ``end``, and returns or raises
 streamed round the first three run in the background with the payload; see ``streaming/``.
 """
 
-import json
 import time
 from collections.abc import Callable, Sequence
 from itertools import batched
@@ -39,7 +38,7 @@ from consensus_opt.rounds.streaming import parts
 from consensus_opt.rounds.streaming.meter import WIDTH, Meter
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports.point_to_point import PointToPoint
-from consensus_opt.transports.raise_on_all_ranks import gather_texts
+from consensus_opt.transports.raise_on_all_ranks import gather_json
 from consensus_opt.transports.tensors import searched_views
 from consensus_opt.transports.transport import Done, Pending
 
@@ -197,7 +196,7 @@ class Check:
         if self._difference is not None and self._difference.field != "call":
             texts = [self._texts[self._difference.field]]
             for level in self._levels:
-                texts = [*json.loads(each) for each in gather_texts(level, json.dumps(texts))]
+                texts = [*each for each in gather_json(level, texts)]
             self._their_texts = texts
         self.on_end()
 

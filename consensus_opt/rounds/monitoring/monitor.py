@@ -135,9 +135,9 @@ class Monitor:
         self._limited = state.steering.limited
         record = _record(flight, state, self.waited + flight.waited, limit)
         self.reading = flight.plan.measured.reading if flight.plan.measured else None
-        self.granted = flight.request
-        if ends(Risk(flight.risk), context.method):
-            self.risk = max(self.risk, Risk(flight.risk))
+        self.granted = flight.agreed.request
+        if ends(risk := Risk(flight.agreed.risk), context.method):
+            self.risk = max(self.risk, risk)
         if flight.plan.measured is not None:
             self._look_for_risks(context, state, flight.plan.measured)
         if self._first is not None and self._first.step == record.step:
@@ -273,7 +273,7 @@ def _record(flight: Flight, state: State, waited: float, limit: str | None) -> R
         is_awaited=plan.part.is_awaited or not (context.method.overlap or context.method.delay),
         limit=limit,
         bits=_bits(flight),
-        budget=round(link.hidden_bytes) if knows_link and context.method.follows_link else None,
+        budget=round(link.hidden_bytes) if knows_link else None,
         bandwidth=link.bandwidth if knows_link else None,
         round_trip=link.round_trip if knows_link else None,
     )

@@ -31,12 +31,6 @@ class AgreedLayout(NamedTuple):
     compressors: Sequence[AnyCompressor]
 
 
-def note_layout(context: Context, state: State, x: Buckets) -> None:
-    """Record the layout of a streamed round, so that the next one can be sent ahead."""
-    if context.method.adds_differences:  # only these can be discarded without side effects
-        context.transport.agreed = AgreedLayout(context.method, x, state.compressors)
-
-
 def can_go_ahead(context: Context, state: State, x: Buckets) -> bool:
     """Tell whether the next round has the agreed layout, and a thread can wait for its check."""
     agreed = context.transport.agreed
