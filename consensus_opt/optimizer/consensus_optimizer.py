@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import wraps
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from warnings import warn
 
 import torch
@@ -406,7 +406,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         else:
             self._inner.zero_grad(set_to_none=False)
 
-    def __getattr__(self, name: str) -> Any:
+    def _of_inner(self, name: str) -> Any:
         """Return a setting of the inner optimizer, or ``sync_lookahead``, which is local.
 
         Under ``quantized_gradients()`` the backward pass communicates, so other methods are
@@ -428,6 +428,9 @@ class ConsensusOptimizer(torch.optim.Optimizer):
             elif "workers" in vars(self) and not self._keeper.has_local_steps:
                 return value
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}{hint}")
+
+    if not TYPE_CHECKING:  # it is for scripts, and mypy keeps the package from relying on it
+        __getattr__ = _of_inner
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Forward the assignment if only the inner optimizer has the attribute."""
