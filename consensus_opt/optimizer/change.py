@@ -67,8 +67,9 @@ class MethodChanges:
             self.settle()
         keeper = self._workers.keeper
         keeper.route.before_step()
-        if scaled and not keeper.are_identical:
-            self._find_scalers()
+        are_known = self._scalers is not None and all(each() for each in self._scalers)
+        if scaled and not (are_known or keeper.are_identical):  # only now do they know the wrapper
+            self._scalers = [ref(each) for each in scalers_of(self._optimizer())]
         if keeper.is_apart:
             self._make_identical()
             keeper.are_identical = True
@@ -86,8 +87,7 @@ class MethodChanges:
         except (TypeError, ValueError, RuntimeError) as error:
             self._workers.handshake(Call.SET_METHOD, {"new method": text, "obstacle": error})
             raise
-        joins_workers = self._workers.keeper.has_local_steps and not new.has_local_steps
-        layout = self._workers.keeper.route.layout() if joins_workers else {}
+        layout = new.needed_layout(self._workers.keeper.route)
         agreed = self._workers.handshake(Call.SET_METHOD, {"new method": text, **layout})
         if are_same(method, self._workers.context.method):
             return
@@ -154,6 +154,7 @@ class MethodChanges:
         context = keeper.context
         self._connection.note_method()
         context.engine.follow_method(context.method)
+        keeper.check_models()
         if self._loads is not None:
             self._loads.remove()
             self._loads = None
@@ -184,13 +185,6 @@ class MethodChanges:
         if self._workers.context.saves_method != (text is not None):
             self._workers.keeper.configure(saves_method=text is not None)
         return False
-
-    # ------------------------------------------------------------------ identical workers
-
-    def _find_scalers(self) -> None:
-        """In a step under ``GradScaler``, remember it: only now does it know this optimizer."""
-        if self._scalers is None or any(each() is None for each in self._scalers):
-            self._scalers = [ref(each) for each in scalers_of(self._optimizer())]
 
     def _make_identical(self) -> None:
         """Give all workers the mean model and moments, and all else from worker 0; collective."""

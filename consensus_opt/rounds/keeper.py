@@ -48,6 +48,7 @@ class Keeper(ABC):
         monitor: Writes records, log lines and warnings.
         route: Decides which ranks average their gradients.
         has_local_steps: Whether the method lets the workers differ.
+        has_residuals: Whether each rank of a worker saves other residuals.
         are_identical: Whether all workers are known to hold the same parameters and state.
         broadcast: Which tensors the workers take from rank 0.
         sketch: Under ``auto()``, it sketches the gradients before identical workers average them.
@@ -55,6 +56,7 @@ class Keeper(ABC):
     """
 
     has_local_steps = True
+    has_residuals = False
     are_identical = False
     broadcast = Broadcast.DEFAULT
     sketch: GradientSketch | None = None
@@ -135,8 +137,14 @@ class Keeper(ABC):
     def expect_ddp(self) -> None:
         """Prepare for a DDP that the script may make after the optimizer; collective."""
 
+    def agree_on_clock(self) -> None:
+        """Give all ranks one clock for a checkpoint, unless rounds have seen to that."""
+
     def note_load(self) -> None:
         """Take note that the optimizer has loaded a state, with or without ours."""
+
+    def check_models(self) -> None:
+        """Warn of layers that defeat the method."""
 
     def check_join(self) -> None:
         """Raise if a worker without data cannot take part in the method."""
@@ -184,6 +192,10 @@ class Keeper(ABC):
         self.broadcast = old.broadcast
         self.monitor = old.monitor
         self.monitor.change_method(self.context, self.state)
+
+    def needed_layout(self, route: Route) -> dict[str, object]:
+        """Describe what has to be equal in all workers before this keeper takes over a route."""
+        return {}
 
     def inherit(self, old: Keeper) -> None:
         """Keep what all workers share of the old method's state, after a change on all ranks."""
@@ -261,6 +273,12 @@ class Keeper(ABC):
 
     def open_call_counter(self) -> None:
         """Begin to count the collective calls of a node whose ranks share their state."""
+
+    def watch_parameters(self) -> None:
+        """Watch whether local steps move the workers apart from their common start."""
+
+    def warn_of_learning(self, buffers: list[Tensor]) -> None:
+        """Warn if local steps have trained any of these buffers, in which the workers differ."""
 
     # ------------------------------------------------------------------ steps
 

@@ -19,11 +19,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
+from warnings import warn
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.profiler import record_function
 
+from consensus_opt.advice import advice
 from consensus_opt.backends.route import Route
 from consensus_opt.compression.parameters import check_transport, model_compressor
 from consensus_opt.methods import Method
@@ -38,12 +40,14 @@ from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.lone_loads import LoneLoads
+from consensus_opt.rounds.monitoring import unaveraged
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.plan import is_due, plan, steps_without_round
 from consensus_opt.rounds.state import NO_STEPS, State
 from consensus_opt.rounds.state_dict.format import from_dict, to_dict, warn_of_loss
 from consensus_opt.rounds.step_timer import Computation
-from consensus_opt.rounds.streaming import ahead, feedback
+from consensus_opt.rounds.streaming import feedback
+from consensus_opt.rounds.streaming.ahead import AgreedLayout
 from consensus_opt.rounds.streaming.parts import is_awaited, part_of, repeats
 from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.rounds.write_back import write_back_for
@@ -168,7 +172,7 @@ class Rounds(Keeper):
         context.latest_mean.reset(self.state.clock)
         if context.times_link:
             context.timer.computation = Computation()
-        if (method.keeps or context.latest_mean.is_wanted) and context.has_rounds:
+        if (method.keeps or context.latest_mean.is_wanted) and context.has_peers:
             x = context.participants(self.state.moved).x
             x.load()
             context.latest_mean.of(method, x)
@@ -240,7 +244,8 @@ class Rounds(Keeper):
         self._flight = flight if background else None
         self.checks.deferred = None if check is None else Deferred(check, flight)
         self.assign(**planned.changes, launched=at if background else None)
-        ahead.note_layout(context, self.state, x)
+        if context.method.adds_differences:  # only these can be discarded, and so be sent ahead
+            context.transport.agreed = AgreedLayout(context.method, x, self.state.compressors)
         flight.launch(sends, check)
         flight.note(agreed)
         return flight
@@ -364,7 +369,7 @@ class Rounds(Keeper):
             self.assign(writes=writes.compared(parameters, is_first=self.state.clock == 1))
 
     def _note_values(self) -> None:
-        if self.context.method.adds_differences and self.context.has_rounds:
+        if self.context.method.adds_differences and self.context.has_peers:
             parameters = self.context.participants(self.state.moved)
             self.assign(writes=self.state.writes.noted(parameters))
 
@@ -436,6 +441,13 @@ class Rounds(Keeper):
     def open_call_counter(self) -> None:
         self._lone_loads.open_counter(self.context, self.state)
 
+    def watch_parameters(self) -> None:
+        if self.context.has_peers and not self.context.transport.batch:
+            self.context.diagnostics.watch(self.context.participants(self.state.moved).x.rows)
+
+    def warn_of_learning(self, buffers: list[Tensor]) -> None:
+        unaveraged.warn_of_learning(self.context, buffers)
+
     def begin_call(self) -> None:
         """Begin a step or another collective call; take back a load that the node has not made."""
         if (replaced := self._lone_loads.enter_call(self.context, self.state)) is not None:
@@ -455,6 +467,18 @@ class Rounds(Keeper):
 
     def check_route(self, route: Route) -> None:
         route.check_within_worker()
+
+    def check_models(self) -> None:
+        layers = (*model.modules() for model in self.context.inventory.models)
+        if any(isinstance(m, nn.SyncBatchNorm) and m.process_group is None for m in layers):
+            warn(
+                "model has SyncBatchNorm layers, which synchronize ranks in each forward and "
+                "backward pass, so that little is saved, and ranks with fewer batches are waited "
+                "for; leave convert_sync_batchnorm (often an option --sync-bn) out: each worker "
+                "then has statistics of its own"
+                + advice(", and averaged() those of the mean model"),
+                stacklevel=4,
+            )
 
     def route_gradients(self) -> None:
         self.route.within_worker()
