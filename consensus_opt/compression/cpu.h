@@ -4,13 +4,17 @@
 #include <string.h>
 
 /* The dynamic loader chooses the variant of a CLONED function for this CPU. Some releases of Clang
-   give such a function another name, so ctypes calls it through an ordinary one: a KERNEL. */
+   give such a function another name, so ctypes calls it through an ordinary one. KERNEL begins the
+   definition of both, given the name, the arguments to pass on, and the parameters. */
 #if defined(__x86_64__) && defined(__GLIBC__) && !defined(PORTABLE)
 #define CLONED static __attribute__((target_clones("avx2", "default"))) void
 #else
 #define CLONED static void
 #endif
-#define KERNEL void
+#define KERNEL(name, arguments, ...)                    \
+    CLONED name##_cloned(__VA_ARGS__);                  \
+    void name(__VA_ARGS__) { name##_cloned arguments; } \
+    CLONED name##_cloned(__VA_ARGS__)
 #define INLINE static inline __attribute__((always_inline))
 #define EACH(i, count) for (int64_t i = 0; i < (count); i++)
 #define MIN(a, b) ({ __auto_type a_ = (a); __auto_type b_ = (b); a_ < b_ ? a_ : b_; })

@@ -8,7 +8,9 @@ INLINE uint64_t weighted(int64_t bits, uint32_t place) {
 }
 
 /* The values are in fp32, or in int64 if they are wide. */
-CLONED sum_all(const void *values, int64_t are_wide, int64_t count, int64_t chunk, uint64_t *out) {
+KERNEL(checksum, (values, are_wide, count, chunk, out),
+    const void *values, int64_t are_wide, int64_t count, int64_t chunk, uint64_t *out
+) {
     *out = 0;
     for (int64_t start = 0; start < count; start += chunk) {
         int32_t length = MIN(count - start, chunk);
@@ -22,8 +24,4 @@ CLONED sum_all(const void *values, int64_t are_wide, int64_t count, int64_t chun
         }
         *out = *out * 31 + sum;
     }
-}
-
-KERNEL checksum(const void *values, int64_t are_wide, int64_t count, int64_t chunk, uint64_t *out) {
-    sum_all(values, are_wide, count, chunk, out);
 }

@@ -325,7 +325,7 @@ INLINE void decode_block(
 
 /* Encode all runs. Those of a gradient follow each other, so the gradient is still in the cache
    from the search for its exponents. */
-CLONED encode_runs(
+KERNEL(encode, (layout, scratch, flat, kind, residual, message, sums),
     const Layout *layout, float *scratch, const void *flat, int64_t kind, float *residual,
     uint8_t *message, double *sums
 ) {
@@ -367,7 +367,7 @@ CLONED encode_runs(
     }
 }
 
-CLONED average_runs(
+KERNEL(average, (layout, scratch, received, senders, stride, before, after, residual, message),
     const Layout *layout, float *scratch, const uint8_t *received, int64_t senders, int64_t stride,
     float before, float after, float *residual, uint8_t *message
 ) {
@@ -401,7 +401,7 @@ CLONED average_runs(
     }
 }
 
-CLONED decode_runs(
+KERNEL(decode, (layout, scratch, received, senders, stride, before, after, flat, kind),
     const Layout *layout, float *scratch, const uint8_t *received, int64_t senders, int64_t stride,
     float before, float after, void *flat, int64_t kind
 ) {
@@ -421,25 +421,4 @@ CLONED decode_runs(
             if (mean == copy) store(copy, flat, kind, position(run, at), count);
         }
     }
-}
-
-KERNEL encode(
-    const Layout *layout, float *scratch, const void *flat, int64_t kind, float *residual,
-    uint8_t *message, double *sums
-) {
-    encode_runs(layout, scratch, flat, kind, residual, message, sums);
-}
-
-KERNEL average(
-    const Layout *layout, float *scratch, const uint8_t *received, int64_t senders, int64_t stride,
-    float before, float after, float *residual, uint8_t *message
-) {
-    average_runs(layout, scratch, received, senders, stride, before, after, residual, message);
-}
-
-KERNEL decode(
-    const Layout *layout, float *scratch, const uint8_t *received, int64_t senders, int64_t stride,
-    float before, float after, void *flat, int64_t kind
-) {
-    decode_runs(layout, scratch, received, senders, stride, before, after, flat, kind);
 }

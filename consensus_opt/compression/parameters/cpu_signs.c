@@ -86,7 +86,7 @@ INLINE void encode_block(
     }
 }
 
-CLONED encode_blocks(
+KERNEL(encode, (values, lengths, gain, message, is_dense, blocks, bits),
     const float *values, const float *lengths, float gain, uint8_t *message,
     const uint8_t *is_dense, int64_t blocks, int64_t bits
 ) {
@@ -97,7 +97,7 @@ CLONED encode_blocks(
     }
 }
 
-CLONED pack_blocks(
+KERNEL(pack, (places, lengths, reference, gain, message, blocks, bits),
     const Place *places, const float *lengths, const float *reference, float gain,
     uint8_t *message, int64_t blocks, int64_t bits
 ) {
@@ -116,7 +116,7 @@ CLONED pack_blocks(
     }
 }
 
-CLONED decode_blocks(
+KERNEL(decode, (message, values, count, blocks, bits),
     const uint8_t *message, float *values, int64_t count, int64_t blocks, int64_t bits
 ) {
     EACH(_, count) {
@@ -139,7 +139,7 @@ INLINE void advance_block(
     EACH(i, BLOCK) reference[i] += mean[i] * factor;
 }
 
-CLONED advance_blocks(
+KERNEL(advance, (reference, own, theirs, is_pair, factor, change, blocks, bits),
     float *restrict reference, const uint8_t *own, const uint8_t *theirs, int64_t is_pair,
     float factor, float *restrict change, int64_t blocks, int64_t bits
 ) {
@@ -149,7 +149,7 @@ CLONED advance_blocks(
     }
 }
 
-CLONED apply_blocks(
+KERNEL(apply, (places, lengths, reference, own, theirs, is_pair, factor, strength, blocks, bits),
     const Place *places, const float *lengths, float *reference, const uint8_t *own,
     const uint8_t *theirs, int64_t is_pair, float factor, float strength, int64_t blocks,
     int64_t bits
@@ -164,37 +164,4 @@ CLONED apply_blocks(
         advance_block(reference, own + row, theirs + row, is_pair, factor, change, blocks, bits);
         EACH(i, length) x[i] += strength * change[i];
     }
-}
-
-KERNEL encode(
-    const float *values, const float *lengths, float gain, uint8_t *message,
-    const uint8_t *is_dense, int64_t blocks, int64_t bits
-) {
-    encode_blocks(values, lengths, gain, message, is_dense, blocks, bits);
-}
-
-KERNEL decode(const uint8_t *message, float *values, int64_t count, int64_t blocks, int64_t bits) {
-    decode_blocks(message, values, count, blocks, bits);
-}
-
-KERNEL advance(
-    float *restrict reference, const uint8_t *own, const uint8_t *theirs, int64_t is_pair,
-    float factor, float *restrict change, int64_t blocks, int64_t bits
-) {
-    advance_blocks(reference, own, theirs, is_pair, factor, change, blocks, bits);
-}
-
-KERNEL pack(
-    const Place *places, const float *lengths, const float *reference, float gain,
-    uint8_t *message, int64_t blocks, int64_t bits
-) {
-    pack_blocks(places, lengths, reference, gain, message, blocks, bits);
-}
-
-KERNEL apply(
-    const Place *places, const float *lengths, float *reference, const uint8_t *own,
-    const uint8_t *theirs, int64_t is_pair, float factor, float strength, int64_t blocks,
-    int64_t bits
-) {
-    apply_blocks(places, lengths, reference, own, theirs, is_pair, factor, strength, blocks, bits);
 }

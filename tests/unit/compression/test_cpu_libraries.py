@@ -26,7 +26,7 @@ COMPILERS = ["cc", *filter(shutil.which, ("clang", "clang-14", "clang-16"))]
 def test_each_kernel_is_an_ordinary_function(source: Path) -> None:
     """GCC exports a function with clones as an indirect one, and Clang 14 under another name."""
     symbols = subprocess.check_output(["nm", "-D", cpu._library(source)], text=True)
-    kernels = re.findall(r"^KERNEL (\w+)", source.read_text(), re.MULTILINE)
+    kernels = re.findall(r"^KERNEL\((\w+)", source.read_text(), re.MULTILINE)
     assert kernels
     assert set(kernels) <= set(re.findall(r" T (\S+)", symbols))
 
