@@ -25,7 +25,7 @@ from consensus_opt.integrations.deepspeed.checkpoints import Checkpoints
 from consensus_opt.integrations.deepspeed.checkpoints.saved_mean import (
     mean_state_dict as mean_state_dict,
 )
-from consensus_opt.integrations.deepspeed.gradients import bucket_size
+from consensus_opt.integrations.deepspeed.needs import Needs, needs_of
 from consensus_opt.integrations.deepspeed.optimizer import EngineOptimizer as EngineOptimizer
 from consensus_opt.integrations.deepspeed.replica import Replica
 from consensus_opt.optimizer.schedulers import scheduled_steps
@@ -93,9 +93,9 @@ def start(arguments: dict[str, Any], *, _is_scripts_own: bool = True) -> tuple[A
     library.check_version()
     method, options = block.consensus(config)
     arguments = _checked(arguments, config)
-    if method.keeps_workers_identical:
-        configuration.check_quantized(config, arguments["model"])
-    engine = _worker_engine(arguments, config, method, options.pop("replica_size", None))
+    needs = needs_of(method)
+    needs.check(config, arguments["model"])
+    engine = _worker_engine(arguments, config, needs, options.pop("replica_size", None))
     sharded = engine.zero_optimization() or configuration.expert_ranks(engine.module) > 1
     transport, shards = engine.mpu.transports(sharded, options.pop("timeout", None))
     dist.barrier()  # a rank that raises below would close groups to which others still connect
@@ -148,7 +148,7 @@ def _checked(arguments: dict[str, Any], config: dict[str, Any]) -> dict[str, Any
 
 
 def _worker_engine(
-    arguments: dict[str, Any], config: dict[str, Any], method: Any, size: int | None
+    arguments: dict[str, Any], config: dict[str, Any], needs: Needs, size: int | None
 ) -> Any:
     """Return an engine that trains on the ranks of this worker alone."""
     model = arguments["model"]
@@ -158,8 +158,8 @@ def _worker_engine(
     size = configuration.replica_size(config, size, world, configuration.expert_ranks(model))
     block.consensus(config, workers=world // size)  # raises if the topology does not fit
     config = configuration.engine_config(config, world // size, arguments["optimizer"])
-    if method.keeps_workers_identical and size < world:
-        _set_default_bucket_size(config, model, size)
+    if size < world:
+        needs.set_defaults(config, model, size)
     replica = Replica(size, on_host=configuration.offloads_optimizer(config))
     data_first = bool(config.get("use_data_before_expert_parallelism"))
     replica.place_experts(configuration.expert_sizes(model), data_first)
@@ -170,15 +170,6 @@ def _worker_engine(
     for name in set(patches.INSIDE_REPLICA).intersection(dir(engine)):
         setattr(engine, name, replica.activated()(getattr(engine, name)))
     return engine
-
-
-def _set_default_bucket_size(config: dict[str, Any], model: nn.Module, ranks: int) -> None:
-    """Let ZeRO reduce buckets as small as the exchange's, so that these start during the pass."""
-    zero = configuration.zero_settings(config)
-    is_unset = block.at(zero, "reduce_bucket_size") in (None, "auto")
-    if is_unset and block.at(zero, "stage"):
-        values = bucket_size(model.parameters(), int(zero["stage"]), ranks)
-        config["zero_optimization"] = {**zero, "reduce_bucket_size": values}
 
 
 def _plain_engine(arguments: dict[str, Any], config: dict[str, Any]) -> tuple[Any, Any, Any, Any]:

@@ -19,6 +19,7 @@ from consensus_opt.backends.stores import machine
 from consensus_opt.integrations.autopatch.block import at
 from consensus_opt.integrations.deepspeed import config as configuration
 from consensus_opt.integrations.deepspeed.library import all_gather, import_deepspeed
+from consensus_opt.integrations.deepspeed.needs import needs_of
 from consensus_opt.methods import Method
 from consensus_opt.prefix.options import Options
 from consensus_opt.rounds.monitoring.wording import size_of
@@ -83,18 +84,6 @@ class TrainingState:
         else:
             memory = Memory(gpu=weights + gradients + optimizer, host=0)
         return memory if has_gpu else Memory(gpu=0, host=memory.gpu + memory.host)
-
-
-def _method_copies(method: Method, workers: int) -> float:
-    """Return how many fp32 copies of the model a method keeps; docs/results.md measures them."""
-    if method.keeps_workers_identical:
-        return 1 + 1 / workers if workers > 2 else 1
-    copies = len(method.keeps) + (method.outer is not None)
-    if method.compress not in (None, "1bit", "low_rank"):
-        return copies + 3
-    if method.adds_differences:
-        return copies + (1 if method.topology is None else 2)
-    return copies + (2 if method.overlap or method.delay else 0)
 
 
 def _smallest_room() -> Memory:
@@ -175,7 +164,8 @@ def choose(
     """
     has_gpu = room.gpu > 0
     sizes = [each for each in range(size, world, size) if world % each == 0]
-    needs = {n: state.per_rank(n, _method_copies(method, world // n), has_gpu) for n in sizes}
+    copies = needs_of(method).copies
+    needs = {n: state.per_rank(n, copies(world // n), has_gpu) for n in sizes}
     fitting = [each for each in sizes if needs[each].fits(room)]
     plain = state.per_rank(world, 0, has_gpu)
     available = _text(room if plain.host else room._replace(host=0))

@@ -120,7 +120,7 @@ class Checkpoints:
                 with replacing(root / "latest") as file:
                     file.write(tag.encode())
             deepspeed_folders.remove_links(root, tag, is_latest, layout.saved_files)
-        if self._consensus.method.keeps_workers_identical and self._worker > 0 and self._rank == 0:
+        if self._consensus.workers.keeper.are_identical and self._worker > 0 and self._rank == 0:
             identical_files.link_to_worker_0(root / tag, self._worker)
 
     def load(self, load_dir: str | Path, tag: Any = None, *args: Any, **kwargs: Any) -> Any:
@@ -168,7 +168,7 @@ class Checkpoints:
                 self._load_state(Path(path).parent, files.unused if files else ())
             else:
                 deepspeed_folders.load_client_state(self._engine, self._consensus, embedded)
-        if given.get("load_module_only") or not given.get("load_optimizer_states", True):
+        if not conversion.loads_optimizer(given):
             if not self._engine.zero_optimization():  # with ZeRO, DeepSpeed has set the masters
                 getattr(self._engine.optimizer, "refresh_fp32_params", lambda: None)()
             self._consensus.reset_memory()
@@ -259,7 +259,7 @@ class Checkpoints:
     def _start_from_universal(self) -> None:
         """Continue from a user's own conversion; a round that is overdue follows the next step."""
         self._set_clock()
-        if not self._consensus.method.keeps_workers_identical:
+        if not self._consensus.workers.keeper.are_identical:
             warn(
                 "a universal checkpoint holds one model, from which all workers start; of a run "
                 "with consensus it is worker 0's" + advice(_FOR_THE_MEAN),
