@@ -34,7 +34,7 @@ lazy from consensus_opt.backends import horovod as backend
 lazy from consensus_opt.backends.horovod_gloo import connect
 lazy from consensus_opt.backends.horovod_tensors import without_equal
 lazy from consensus_opt.integrations import horovod as hvd
-lazy from consensus_opt.integrations.horovod.options import refuse_gradient_options
+lazy from consensus_opt.integrations.horovod.options import rules_of
 
 _REPLACED = ("broadcast_parameters", "join", "shutdown")
 """The functions of which the adapter has its own versions."""
@@ -211,7 +211,7 @@ def _create_optimizer(
         arguments |= {"compression": hvd.Compression.none, "gradient_predivide_factor": 1.0}
     try:
         check_fixed_size()
-        refuse_gradient_options(arguments["compression"], arguments["op"], 1.0, method)
+        rules_of(method).check(arguments["compression"], arguments["op"], 1.0)
     except ValueError as error:
         job.step_aside(f"under Horovod: {error}")
         return original(*args, **kwargs)

@@ -16,7 +16,7 @@ from consensus_opt.backends.horovod_guards import guarded, needs_guard
 from consensus_opt.backends.horovod_join import join
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.integrations.horovod.engine import HorovodEngine
-from consensus_opt.integrations.horovod.options import refuse_gradient_options
+from consensus_opt.integrations.horovod.options import rules_of
 from consensus_opt.integrations.horovod.state import broadcast_parameters, broadcast_state, follow
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
@@ -115,16 +115,16 @@ class DistributedOptimizer(ConsensusOptimizer):
     ) -> None:
         self._is_scripts_own = options.pop("_is_scripts_own", True)  # only for consensus-opt run
         check_kinds(optimizer, method, model=None, transport=None, shards=None, replica_size=None)
-        refuse_gradient_options(compression, op, gradient_predivide_factor, method)
+        rules = rules_of(method)
+        rules.check(compression, op, gradient_predivide_factor)
         engine = HorovodEngine(optimizer, named_parameters or ())
         if isinstance(transport, Transport):
             options["replica_size"] = replica_size  # ConsensusOptimizer refuses both together
         else:
             if self._is_scripts_own and process_set is hvd.global_process_set and hvd.size() > 1:
                 refuse_split_model(engine.parameters(), "HorovodTransport")
-            if not transport and method.keeps_workers_identical:
-                transport = "gloo"
-            transport = engine.first_transport(process_set, timeout, replica_size, transport)
+            backend = rules.transport if transport is None else transport
+            transport = engine.first_transport(process_set, timeout, replica_size, backend)
         super().__init__(
             optimizer, method, transport=transport, timeout=timeout, engine=engine, **options
         )
