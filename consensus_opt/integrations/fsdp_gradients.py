@@ -6,7 +6,7 @@ accumulate-grad hooks when it has reduced its gradient. Buckets start there, and
 would overlap.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
@@ -96,12 +96,12 @@ class ShardAverager(HookedAverager):
         super().__init__(parameters, exchange, transport)
         self.replicas = transport.size
         for group in self._groups:
-            self._undo.callback(keep_divide_factor(group, self))
+            self._undo.callback(Rescale(group, self).remove)
 
     def _make_plan(self) -> None:
         super()._make_plan()
         for group in self._groups:
-            is_rescaled = isinstance(group._all_reduce_hook, _Rescale)
+            is_rescaled = isinstance(group._all_reduce_hook, Rescale)
             factor = group.gradient_divide_factor
             if factor is not None and not is_rescaled:
                 raise ValueError(
@@ -119,30 +119,21 @@ class ShardAverager(HookedAverager):
         return len(parameter._post_accumulate_grad_hooks) > 1  # the script's hooks may follow ours
 
 
-def keep_divide_factor(group: Any, owner: Any) -> Callable[[], None]:
-    """Let a divide factor apply to the sum of ``owner.replicas`` replicas, while that lives.
-
-    Returns:
-        A function that undoes this.
-    """
-    rescale = _Rescale(group, owner)
-    group._all_reduce_hook = rescale
-    return rescale.remove
-
-
-class _Rescale:
+class Rescale:
     """An all-reduce hook that makes the mean of the replicas a sum, if a divide factor is set.
 
     HSDP divides the sum over all ranks by that factor, in place of their number. Only this hook
-    sees a pass's gradient before FSDP adds it to those that have been averaged already.
+    sees a pass's gradient before FSDP adds it to those that have been averaged already. Making
+    one sets it as the group's hook; it counts ``owner.replicas`` replicas while that lives.
     """
 
     def __init__(self, group: Any, owner: Any) -> None:
-        # This is the script's hook, or the _Rescale of an earlier optimizer.
+        # This is the script's hook, or the Rescale of an earlier optimizer.
         self._earlier = group._all_reduce_hook
         self._scripts_hook: Any = getattr(self._earlier, "_scripts_hook", self._earlier)
         self._group: Any = ref(group)
         self._owner = ref(owner)
+        group._all_reduce_hook = self
 
     def remove(self) -> None:
         """Put the earlier hook back, unless the script has set another since."""

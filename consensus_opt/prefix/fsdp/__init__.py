@@ -19,7 +19,6 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.weak import WeakIdKeyDictionary
-lazy from torch.distributed.fsdp import CPUOffloadPolicy
 lazy from torch.distributed.fsdp._fully_shard._fsdp_common import HSDPMeshInfo
 
 from consensus_opt.backends import process_groups
@@ -30,7 +29,7 @@ from consensus_opt.prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.notices import say_on_rank_0
 from consensus_opt.rounds.engine import Engine
-lazy from consensus_opt.prefix.fsdp.optimizer import adopt, copy_first_replica
+lazy from consensus_opt.prefix.fsdp.optimizer import adopt, allows, copy_first_replica
 
 _PACKAGE = "torch.distributed.fsdp._fully_shard"
 
@@ -43,15 +42,11 @@ def install(job: PrefixedJob) -> ShardedModels:
 
 
 class ShardedModels:
-    """The modules that FSDP2 has sharded, and the wrappers of torch's functions that follow them.
-
-    Attributes:
-        obstacles: For each model and optimizer that stays with plain FSDP, the reason.
-    """
+    """The modules that FSDP2 has sharded, and the wrappers by which we follow them."""
 
     def __init__(self, job: PrefixedJob) -> None:
         self.job = job
-        self.obstacles: Any = WeakIdKeyDictionary()
+        self._obstacles: Any = WeakIdKeyDictionary()  # why a model or optimizer stays with FSDP
         self._is_patched = False
         self._modules: Any = WeakIdKeyDictionary()  # its keys have the same order on all ranks
         self._decided: Any = WeakIdKeyDictionary()  # its keys are optimizers
@@ -76,7 +71,7 @@ class ShardedModels:
             wrap(groups, "foreach_reduce", partial(self._reduce, signature(groups.foreach_reduce)))
             register_optimizer_step_pre_hook(self._before_step)
 
-    def roots(self) -> list[nn.Module]:
+    def _roots(self) -> list[nn.Module]:
         """Return the sharded modules that are not inside another one."""
         modules = list(self._modules)
         inner = {id(each) for outer in modules for each in outer.modules() if each is not outer}
@@ -119,12 +114,7 @@ class ShardedModels:
             hasattr(each, "placements") or hasattr(place(each), "mesh_info")
             for each in given["params"]
         )
-        return not has_other_mesh and self.allows(given["offload_policy"])
-
-    def allows(self, offload_policy: Any) -> bool:
-        """Tell whether the method works with this policy; a GPU quantizes its own gradients."""
-        quantizes = self.job.options.method.keeps_workers_identical
-        return not (quantizes and isinstance(offload_policy, CPUOffloadPolicy))
+        return not has_other_mesh and allows(self.job, given["offload_policy"])
 
     def _hybrid_mesh(self, whole: DeviceMesh, size: int) -> DeviceMesh:
         """Return a mesh of the same ranks with replicas of this size; collective the first time."""
@@ -159,8 +149,8 @@ class ShardedModels:
             return
         if not self.job.options.has_local_steps and Engine(optimizer).begin_step():
             self.adopt(optimizer)
-        if optimizer in self.obstacles and any(g.get("lr") != 0 for g in optimizer.param_groups):
-            self.job.step_aside(self.obstacles.pop(optimizer))
+        if optimizer in self._obstacles and any(g.get("lr") != 0 for g in optimizer.param_groups):
+            self.job.step_aside(self._obstacles.pop(optimizer))
 
     def adopt_local(self, optimizer: Optimizer) -> HiddenOptimizer | None:
         """Adopt an optimizer for local steps, unless the job has fallen back."""
@@ -172,7 +162,7 @@ class ShardedModels:
             return None
         self._decided[optimizer] = None
         self._frozen.prepare_step(optimizer)
-        return adopt(self, optimizer)
+        return adopt(self.job, optimizer, self._roots(), self._obstacles)
 
     def _reduce(self, names: Signature, original: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Precede the reduction of a group's gradients."""

@@ -4,20 +4,18 @@ The parameters keep their hybrid mesh, so the script's clipping and checkpoints 
 FSDP's groups of parameters forget the other replicas, and then act as ``fsdp.consensus()`` expects.
 """
 
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.fsdp import CPUOffloadPolicy
 from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo
 from torch.optim import Optimizer
 
 from consensus_opt.backends.gradients.autograd import is_in_backward
 from consensus_opt.integrations.fsdp import FullyShardedEngine, transport_along
-from consensus_opt.integrations.fsdp_gradients import (
-    keep_divide_factor,
-    parameter_groups,
-)
+from consensus_opt.integrations.fsdp_gradients import Rescale, parameter_groups
 from consensus_opt.prefix.ddp.start import unequal
 from consensus_opt.prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt.prefix.job import PrefixedJob
@@ -32,30 +30,22 @@ _OTHER_PARALLELISM = (
 )
 
 
-class Models(Protocol):
-    """What the optimizers need of ``ShardedModels``."""
-
-    job: PrefixedJob
-    obstacles: Any
-
-    def roots(self) -> list[nn.Module]: ...
-    def allows(self, offload_policy: Any) -> bool: ...
-
-
-def adopt(models: Models, optimizer: Optimizer) -> HiddenOptimizer | None:
-    """Return a hidden optimizer, or note why these sharded parameters get none; collective."""
+def adopt(
+    job: PrefixedJob, optimizer: Optimizer, models: list[nn.Module], obstacles: Any
+) -> HiddenOptimizer | None:
+    """Return a hidden optimizer, or note in ``obstacles`` why these models get none; collective."""
     held = set(map(id, Engine(optimizer).parameters()))
-    roots = [root for root in models.roots() if held.intersection(map(id, _sharded(root)))]
+    roots = [root for root in models if held.intersection(map(id, _sharded(root)))]
     if not roots:
         return None
     model = _as_one_module(roots)
     engine = FullyShardedEngine(optimizer, model)
-    has_local_steps = models.job.options.has_local_steps
-    earlier = [models.obstacles[root] for root in roots if root in models.obstacles]
-    obstacle = earlier[0] if earlier else _obstacle(models, model, engine)
+    has_local_steps = job.options.has_local_steps
+    earlier = [obstacles[root] for root in roots if root in obstacles]
+    obstacle = earlier[0] if earlier else _obstacle(job, model, engine)
     if not obstacle:
         kind = _OptimizerOfFSDP if has_local_steps else _QuantizingOptimizer
-        return kind(models, model, engine)
+        return kind(job, model, engine)
     groups = list(parameter_groups(model))
     if has_local_steps:  # quantized gradients serve all optimizers of a model, so they can go on
         for group in filter(_is_routed, groups):
@@ -63,7 +53,7 @@ def adopt(models: Models, optimizer: Optimizer) -> HiddenOptimizer | None:
             copy_first_replica(group)
     if not all(map(_is_routed, groups)):
         for each in (optimizer, *roots):
-            models.obstacles[each] = obstacle
+            obstacles[each] = obstacle
     return None
 
 
@@ -81,13 +71,13 @@ def _as_one_module(roots: list[nn.Module]) -> nn.Module:
     return roots[0] if len(roots) == 1 else nn.ModuleList(roots)
 
 
-def _obstacle(models: Models, model: nn.Module, engine: FullyShardedEngine) -> str:
+def _obstacle(job: PrefixedJob, model: nn.Module, engine: FullyShardedEngine) -> str:
     """Return why the job has to train as it does without the prefix; empty if it need not."""
     if is_in_backward():
         return "under FSDP with an optimizer that steps in the backward pass"
     groups = list(parameter_groups(model))
     for group in groups:
-        if not _is_routed(group) and (found := _obstacle_in_group(models, group)):
+        if not _is_routed(group) and (found := _obstacle_in_group(job, group)):
             return found
     engine.refresh()
     mesh = groups[0].mesh_info.mesh
@@ -100,16 +90,22 @@ def _obstacle(models: Models, model: nn.Module, engine: FullyShardedEngine) -> s
     return ""
 
 
-def _obstacle_in_group(models: Models, group: Any) -> str:
+def allows(job: PrefixedJob, offload_policy: Any) -> bool:
+    """Tell whether the method works with this policy; a GPU quantizes its own gradients."""
+    quantizes = job.options.method.keeps_workers_identical
+    return not (quantizes and isinstance(offload_policy, CPUOffloadPolicy))
+
+
+def _obstacle_in_group(job: PrefixedJob, group: Any) -> str:
     info = group.mesh_info
     ranks = dist.get_world_size()
     if info.mesh.size() < ranks or info.shard_mesh_dim is None:
         return _OTHER_PARALLELISM
-    if not models.allows(group.offload_policy):
+    if not allows(job, group.offload_policy):
         return "under FSDP with CPU offloading; turn that off, or add --method controlled_streaming"
     if info.shard_mesh_size == ranks:
         sizes = [size for size in range(1, ranks) if ranks % size == 0]
-        if models.job.options.replica_size in sizes:
+        if job.options.replica_size in sizes:
             return _OTHER_PARALLELISM
         return (
             f"under FSDP that shards over all {ranks} ranks; write --replica-size N to shard over "
@@ -163,15 +159,14 @@ def copy_first_replica(group: Any) -> None:
 class _OptimizerOfFSDP(HiddenOptimizer):
     """Runs the method between the replicas of a hybrid mesh."""
 
-    def __init__(self, models: Models, model: nn.Module, engine: FullyShardedEngine) -> None:
-        job = models.job
+    def __init__(self, job: PrefixedJob, model: nn.Module, engine: FullyShardedEngine) -> None:
         job.agree_on_replica_size(have_met=False)
         groups = list(parameter_groups(model))
         for group in groups:
             group.lazy_init()  # with a closure, the first forward pass is still to come
             hybrid = group.mesh_info.hybrid if _is_routed(group) else group.mesh_info
             _set_mesh_info(group, _InsideReplica(hybrid, model))
-            keep_divide_factor(group, group.mesh_info)
+            Rescale(group, group.mesh_info)
         mesh = groups[0].mesh_info.mesh
         if job.options.replica_size not in (None, mesh.size(1)):
             say_on_rank_0("The script's hybrid mesh wins over --replica-size.")
@@ -190,8 +185,8 @@ class _QuantizingOptimizer(_OptimizerOfFSDP):
 
     _saves_clock = False
 
-    def __init__(self, models: Models, model: nn.Module, engine: FullyShardedEngine) -> None:
-        super().__init__(models, model, engine)
+    def __init__(self, job: PrefixedJob, model: nn.Module, engine: FullyShardedEngine) -> None:
+        super().__init__(job, model, engine)
         self._open_step: Step | None = None
         engine.optimizer.register_step_pre_hook(self._before_update)
         engine.optimizer.register_step_post_hook(self._after_update)
