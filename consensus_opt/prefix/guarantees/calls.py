@@ -7,8 +7,7 @@ each layer. So it is suspended during a call, whose end a temporary hook on the 
 
 import sys
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -31,7 +30,7 @@ class OutermostCalls:
 
     Attributes:
         thread: The identifier of that thread.
-        depth: The number of calls and of ``nested`` blocks that it is in.
+        depth: The number of calls that it is in, and of blocks in which none counts as outermost.
     """
 
     def __init__(
@@ -55,15 +54,6 @@ class OutermostCalls:
     @property
     def is_own_thread(self) -> bool:
         return threading.get_ident() == self.thread
-
-    @contextmanager
-    def nested(self) -> Iterator[None]:
-        """Return a block in which no call counts as outermost."""
-        self.change_depth(1)
-        try:
-            yield
-        finally:
-            self.change_depth(-1)
 
     def change_depth(self, change: int) -> None:
         """Enter or leave such a block; the global hook keeps its key, for compiled code's sake."""

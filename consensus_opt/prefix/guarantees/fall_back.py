@@ -1,6 +1,5 @@
 """Decides from the ranks' reports that the rule cannot hold, and repairs what has parted."""
 
-from collections.abc import Collection
 from typing import Any, Protocol
 
 import torch
@@ -52,9 +51,7 @@ class FallBack:
         self._workers = workers = optimizer.workers
         self._common_model = common_model
         self._ranks = ranks = _ranks_of_worker(workers)
-        self._update = obstacles.UpdateWatch(
-            workers.engine.base_optimizer, script.collectives, ranks
-        )
+        self.update = obstacles.UpdateWatch(workers.engine, script.collectives, ranks)
         self._averages = MovingAverages(script.trained)
         self._hook: RemovableHandle | None = None
         self._stepped: dict[Optimizer, None] = {}  # the optimizers that this hook has seen
@@ -62,13 +59,9 @@ class FallBack:
         self._passes = 0  # the script's training passes, until the last step
         self._steps_without_pass = 0
 
-    def note_transfer(self, arguments: list[Any], ranks: Collection[int]) -> None:
-        """Take note of a call in which the script sends these tensors between these ranks."""
-        self._update.note_transfer(arguments, ranks, self._workers.engine.parameters)
-
     def before_local_step(self) -> None:
         """Find the parameters that no optimizer holds."""
-        self._update.begin_step()
+        self.update.begin_step()
         trained = self._script.trained
         if self._known_trained != len(trained):
             self._known_trained = len(trained)
@@ -95,7 +88,7 @@ class FallBack:
         """Return what this rank has found."""
         script = self._script
         obstacle = self._common_model.obstacle
-        if self._update.has_communicated:
+        if self.update.has_communicated:
             obstacle = obstacles.COMMUNICATES
         elif max(self._steps_without_pass, script.passes.compiled) >= _UNSEEN_PASSES:
             obstacle = obstacles.HIDES_PASS

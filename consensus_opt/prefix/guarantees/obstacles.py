@@ -12,6 +12,7 @@ from consensus_opt.optimizer.views import Workers
 from consensus_opt.prefix.guarantees.collectives import ScriptCollectives
 from consensus_opt.rounds.agreement.alignment import differing
 from consensus_opt.rounds.agreement.handshake import Call
+from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports.tensors import local, norms
 
 COMMUNICATES = "the optimizer's update communicates with other workers"
@@ -50,16 +51,16 @@ class UpdateWatch:
         has_communicated: Whether there was such a call.
     """
 
-    def __init__(
-        self, optimizer: Any, collectives: ScriptCollectives, worker: Collection[int]
-    ) -> None:
+    def __init__(self, engine: Engine, collectives: ScriptCollectives, worker: set[int]) -> None:
         self.has_communicated = False
+        self._engine = engine
         self._collectives = collectives
-        self._worker = set(worker)
+        self._worker = worker
         self._calls = 0
         self._depth = 0
         self._has_transferred = False
         self._steps_with_transfer = 0
+        optimizer = engine.base_optimizer
         if "_optimizer_step_pre_hooks" not in vars(optimizer):  # it has skipped torch's constructor
             return
         optimizer.register_step_pre_hook(self._begin)
@@ -74,13 +75,11 @@ class UpdateWatch:
         self._has_transferred = False
         self.has_communicated |= self._steps_with_transfer >= _TRANSFERS
 
-    def note_transfer(
-        self, arguments: list[Any], ranks: Collection[int], parameters: Callable[[], list[Tensor]]
-    ) -> None:
-        """Take note of the script's call, if it sends some of these parameters or gradients."""
+    def note_transfer(self, arguments: list[Any], ranks: Collection[int]) -> None:
+        """Take note of the script's call, if it sends some of the parameters or gradients."""
         if self._has_transferred or self._worker.issuperset(ranks):
             return
-        own = _storages([tensor for each in parameters() for tensor in (each, each.grad)])
+        own = _storages([tensor for p in self._engine.parameters() for tensor in (p, p.grad)])
         self._has_transferred = not own.isdisjoint(_storages(tree_leaves(arguments)))
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]

@@ -82,7 +82,7 @@ class ScriptHooks:
         """Take note of a call in which the script sends these tensors between these ranks."""
         with DisableTorchFunctionSubclass():
             for each in self._active():
-                each.fall_back.note_transfer(arguments, ranks)
+                each.fall_back.update.note_transfer(arguments, ranks)
 
     def _active(self) -> list[Any]:
         return [each for each in list(self.listeners) if each.is_active]
@@ -118,10 +118,11 @@ class ScriptHooks:
     @contextmanager
     def _unwatched(self) -> Iterator[None]:
         self._watch.stop()
+        self._calls.change_depth(1)
         try:
-            with self._calls.nested():
-                yield
+            yield
         finally:
+            self._calls.change_depth(-1)
             self.watch()
 
     def _is_idle(self) -> bool:

@@ -108,7 +108,8 @@ class Watch:
         try:
             if _is_metadata(call) or not self.is_on:
                 return call.run()
-            result = call.run() if call.only_gets(_ALIASES) else self._on_use(call, tensors)
+            gets_alias = call.name in _ALIASES and not call.sets
+            result = call.run() if gets_alias else self._on_use(call, tensors)
             if isinstance(result, Tensor) and id(result) not in watched and tensors:
                 with DisableTorchFunctionSubclass():
                     weight = self.owner(tensors[0])

@@ -46,9 +46,6 @@ class Call(NamedTuple):
     def sets(self) -> bool:
         return self.is_attribute and self.function.__name__ == "__set__"
 
-    def only_gets(self, names: Collection[str]) -> bool:
-        return self.name in names and not self.sets
-
     @property
     def is_repeatable_write(self) -> bool:
         """Whether it writes its first argument, and draws no random numbers."""
