@@ -13,7 +13,7 @@ from consensus_opt.rounds.monitoring.stragglers import with_step_times
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord
 from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports.tensors import is_capturing
-from consensus_opt.transports.transport import SoloTransport, Transport
+from consensus_opt.transports.transport import Transport
 
 
 class Checker:
@@ -49,14 +49,11 @@ class Checker:
         self.stored_values: Callable[[], Mapping[Tensor, list[Tensor]]] = dict
         self.comparisons: WeakSet[Any] = WeakSet()
 
-    def turn_on(self, log: RunLog, transport: Transport, shards: Transport) -> None:
-        """Compare the ranks that these transports connect, and report to this log."""
-        *inside, across = transport.levels()
+    def turn_on(self, log: RunLog, shards: Transport) -> None:
+        """Compare the ranks of the exchange, with these other shards, and report to this log."""
         self.log = log
         self.shards = shards
-        self.inside = inside[0] if inside else SoloTransport()
-        self.across = across
-        self.is_on = self.inside.size * across.size > 1
+        self.is_on = True
 
     def with_times(self, record: RoundRecord, device: torch.device) -> RoundRecord:
         """End a step; add the workers' times and the wait in the script's calls to its record."""

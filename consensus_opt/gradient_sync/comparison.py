@@ -141,7 +141,7 @@ class Comparison:
         if self._check is not None and self._passes >= self._check.deadline:
             self.compute()
         self.has_loaded |= self._detector.has_unusual_writes(parameters)
-        interval = _NCCL_HEADER_INTERVAL if self._checker.across.waits_on_device else 1
+        interval = _NCCL_HEADER_INTERVAL if self._exchange.across.waits_on_device else 1
         if self._check is not None or self._checker.is_urgent or self._passes % interval == 0:
             self._send(has_data)
 
@@ -151,7 +151,7 @@ class Comparison:
 
         With NCCL the host has not waited for the buckets, so the next pass reads the messages.
         """
-        if not self._checker.across.waits_on_device:
+        if not self._exchange.across.waits_on_device:
             self._receive()
         following = self._passes + 1
         if following % INTERVAL == 0:
@@ -183,11 +183,11 @@ class Comparison:
             if checker.shards.size > 1:
                 of_shards = checker.shards.gather(torch.from_numpy(own))
                 own = differences.merge_shards(of_shards.numpy())
-            if checker.inside.size > 1:
-                of_replicas = checker.inside.gather(torch.from_numpy(own))
+            if self._exchange.inside.size > 1:
+                of_replicas = self._exchange.inside.gather(torch.from_numpy(own))
                 own = differences.merge_replicas(of_replicas.numpy())
             # A row of zeros has no checksums, so the log may read the rows before they arrive.
-            rows = np.zeros((checker.across.size, len(own)), dtype=np.int64)
+            rows = np.zeros((self._exchange.across.size, len(own)), dtype=np.int64)
             pending = self._exchange.start_gather(torch.from_numpy(own), torch.from_numpy(rows))
         find = partial(differences.find_difference, rows, self._names())
         checker.log.unread_checks.add(find)

@@ -47,6 +47,7 @@ class Exchange:
     All ranks must start the same buckets, and wait for them, in the same order.
 
     Attributes:
+        inside: Reaches the ranks of this node, as ``across`` reaches this rank's counterparts.
         bytes_sent: Payload that this process has sent to other nodes.
         plain_bytes: What an all-reduce of the same buckets would have sent to other nodes.
         is_under_ddp: Whether the buckets are DDP's, so that DDP would have sent exactly these.
@@ -91,18 +92,17 @@ class Exchange:
         self._stages = None
         *inside, across = transport.levels()
         self._transport = transport
-        self._inside = inside[0] if inside else SoloTransport()
-        self._across = across
+        self.inside = inside[0] if inside else SoloTransport()
+        self.across = across
         worker = None if across.batch else across.rank
-        self.place = Place(across.size, worker, self._inside.size, self._inside.rank)
+        self.place = Place(across.size, worker, self.inside.size, self.inside.rank)
         self._layouts: dict[str, Layout] = {}
 
     def open(self) -> None:
         """Make the stages, which otherwise the first bucket does; collective, unless they exist."""
-        across = self._across
-        if self._stages is None and isinstance(across, PointToPoint) and across.size > 1:
+        if self._stages is None and isinstance(self.across, PointToPoint) and self.across.size > 1:
             if self._transport not in _STAGES:
-                _STAGES[self._transport] = Stages(across)
+                _STAGES[self._transport] = Stages(self.across)
             self._stages = _STAGES[self._transport]
             self._stages.users += 1
 
@@ -144,7 +144,7 @@ class Exchange:
             self.sketch.add({each.name: view for each, view in zip(gradients, views, strict=True)})
         reduced: Pending = Done()
         if place.ranks > 1:  # the node first averages in full precision
-            reduced = self._inside.start_mean(flat, flat)
+            reduced = self.inside.start_mean(flat, flat)
         if place.workers == 1:
             return reduced
         self.latest_bits = 2 if self.frugal_values and not is_capturing(flat.device) else self.bits
@@ -163,7 +163,7 @@ class Exchange:
         vote: Pending = Done()
         if layout is not None:
             with self._failing_together():
-                vote = self._resharding.start(layout, self._residuals, self._inside, self._across)
+                vote = self._resharding.start(layout, self._residuals, self.inside, self.across)
         send = partial(bucket.send, reduced, stages.outgoing)
         receive = partial(bucket.receive, stages.second)
         start = partial(stages.start, send, receive, flat.device)
@@ -234,7 +234,7 @@ class Exchange:
         with self.waiting(bucket.flat.device):
             pending.wait()
             if self.place.ranks > 1:  # only the training thread may call the node's NCCL
-                bucket.decode_shards(self._inside)
+                bucket.decode_shards(self.inside)
 
     def start_gather(self, own: Tensor, rows: Tensor) -> Pending:
         """Start to all-gather a few CPU values between the workers, behind the started buckets."""

@@ -111,9 +111,9 @@ class QuantizedState:
         self._hook.serve(ddp, self._exchange)
         self._announcer.is_announced = False
         self._start_log(ddp)
-        if self._method.check_identical:
+        if self._method.check_identical and self._exchange.ranks > 1:
             checker = self._exchange.checker
-            checker.turn_on(self._connection.log, self._connection.transport, SoloTransport())
+            checker.turn_on(self._connection.log, SoloTransport())
             _CHECKERS.add(checker)
             _watch_optimizers()
 

@@ -135,7 +135,7 @@ class GradientSteps(Keeper):
     def _turn_on_check(self) -> None:
         context = self.context
         checker = self.exchange.checker
-        checker.turn_on(self.monitor.log, context.transport, context.shards)
+        checker.turn_on(self.monitor.log, context.shards)
         checker.compares = context.method.check_identical
         self.monitor.log.set_rank(context.job)  # a rank without data never starts its log
         parameters = (p for model in context.inventory.models for p in model.parameters())

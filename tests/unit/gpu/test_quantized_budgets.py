@@ -86,7 +86,7 @@ def simulate_checks(rank: int) -> tuple[Steps, int]:
     parameters = list(model)
     exchange = Exchange(4)
     exchange.connect(transport)
-    exchange.checker.turn_on(RunLog(), transport, SoloTransport())
+    exchange.checker.turn_on(RunLog(), SoloTransport())
     comparison = Comparison(exchange)
 
     def passes() -> None:
