@@ -23,7 +23,7 @@ from consensus_opt.gradient_sync.ddp import BucketHook
 from consensus_opt.gradient_sync.hook import QuantizedState, connected_state, quantized_hook
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import patched, wrap
-from consensus_opt.prefix.ddp.start import FirstGradients, unequal
+from consensus_opt.prefix.ddp.start import first_gradients, unequal
 from consensus_opt.prefix.guarantees.obstacles import UNAVERAGED, UnaveragedParameters
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.options import Options
@@ -71,7 +71,7 @@ class PrefixedHook(DDPHook):
         self._requested = _CommHook(None, _ALL_REDUCE)
         self._chosen: _CommHook | None = None
         self._chosen_for: Options | None = None  # set while it waits for a hidden optimizer
-        self._first_gradients: FirstGradients | None = None
+        self._first_gradients: BucketHook | None = None
         self._quantized: QuantizedState | None = None
         self._residuals: dict[str, Any] | None = None
         self._unaveraged = UnaveragedParameters(ddp._module_parameters)
@@ -145,7 +145,7 @@ class PrefixedHook(DDPHook):
         """Choose again at the next bucket; all ranks do so between the same two backward passes."""
         self._chosen = None
         if self._first_gradients is not None:
-            self._first_gradients.close()
+            self._first_gradients.exchange.close()
             self._first_gradients = None
 
     def _look_for_training(self, job: PrefixedJob) -> None:
@@ -177,8 +177,8 @@ class PrefixedHook(DDPHook):
                 return self._requested
             replica_size = job.agree_on_replica_size(self.have_met)
             is_link_unknown = auto is not None and auto.link is None
-            self._first_gradients = FirstGradients(self.ddp(), replica_size, is_link_unknown)
-            return _CommHook(self._first_gradients.buckets, BucketHook.average)
+            self._first_gradients = first_gradients(self.ddp(), replica_size, is_link_unknown)
+            return _CommHook(self._first_gradients, BucketHook.average)
         job.is_handled = True
         replica_size = job.agree_on_replica_size(self.have_met)
         quantized = connected_state(self.ddp(), job.options.method, replica_size, job.sinks())

@@ -38,19 +38,13 @@ def _can_be_compared(tensor: Tensor) -> bool:
     return can_be_averaged(tensor) and not (tensor.is_meta or hasattr(tensor, "placements"))
 
 
-class FirstGradients:
-    """Averages a DDP's buckets as ``quantized_gradients()`` does; making one is collective."""
-
-    def __init__(self, ddp: Any, replica_size: ReplicaSize, is_frugal: bool) -> None:
-        workers = between_workers(None, replica_size, None)
-        self._exchange = Exchange.of(quantized_gradients())
-        values = sum(each.numel() for each in ddp._module_parameters if each.requires_grad)
-        self._exchange.frugal_values = FRUGAL_PASSES * values if is_frugal else 0
-        self._exchange.connect(workers or TorchTransport())
-        self._exchange.open()
-        self.buckets = BucketHook()
-        self.buckets.serve(ddp, self._exchange)
-
-    def close(self) -> None:
-        """Close the connections; all ranks call it between two backward passes."""
-        self._exchange.close()
+def first_gradients(ddp: Any, replica_size: ReplicaSize, is_frugal: bool) -> BucketHook:
+    """Return a hook that averages buckets as ``quantized_gradients()`` does; collective."""
+    exchange = Exchange.of(quantized_gradients())
+    values = sum(each.numel() for each in ddp._module_parameters if each.requires_grad)
+    exchange.frugal_values = FRUGAL_PASSES * values if is_frugal else 0
+    exchange.connect(between_workers(None, replica_size, None) or TorchTransport())
+    exchange.open()
+    buckets = BucketHook()
+    buckets.serve(ddp, exchange)
+    return buckets
