@@ -51,4 +51,5 @@ class _OfIdenticalWorkers(Needs):
 
 
 def needs_of(method: Method) -> Needs:
+    """Return the needs of the method with which a job begins."""
     return _OfIdenticalWorkers(method) if method.keeps_workers_identical else Needs(method)

@@ -27,6 +27,7 @@ class Rules(NamedTuple):
 
 
 def rules_of(method: Method) -> Rules:
+    """Return the rules of the method with which a job begins."""
     if method.keeps_workers_identical:
         return Rules(
             reason="is for Horovod's all-reduce, and quantized_gradients() takes a mean of its own",

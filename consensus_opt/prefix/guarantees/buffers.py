@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from consensus_opt.backends.gradients.edits import version
 from consensus_opt.compression.checksums import checksum
 from consensus_opt.rounds.agreement.alignment import differing
 from consensus_opt.rounds.agreement.handshake import common
@@ -64,9 +65,7 @@ class BroadcastBuffers:
 
     def take_new_write(self) -> bool:
         """Tell whether the script has written a buffer since the last call, but not before that."""
-        versions = [
-            (id(each), 0 if each.is_inference() else each._version) for _, each in self._slots()
-        ]
+        versions = [(id(each), version(each)) for _, each in self._slots()]
         is_written = versions != self._versions
         is_new = is_written and not self._was_written
         self._versions = versions
