@@ -21,6 +21,10 @@ _FP16 = {
 }
 _WORTH_IT = 0.9
 """A change of the script is advised only if a step may then take less than this fraction."""
+_GUIDES = (
+    "The manual's pages on this method and on your engine have their limits, and say what else to "
+    "change in a job that you edit."
+)
 _BOUNDS = (
     "These are bounds, and no predictions: the bytes divided by the bandwidth, as if they "
     "overlapped with all computation that allows it, and as if compressing them took no time. They "
@@ -56,12 +60,13 @@ def one_node(engine: str) -> str:
     return f"Stay with {BASELINES[engine]}: all ranks are on one node, with no network between."
 
 
-def advise(cluster: Cluster, params: int, step: float, optimizer: str = "adam") -> str:
+def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = None) -> str:
     """Compare the ways to train on a cluster, and show the code for the best."""
     if cluster.nodes == 1:
         return one_node(cluster.engine)
-    risk = optimizers.risk_by_name(optimizer, cluster.nodes)
-    job = Job(params, cluster.nodes, optimizers.KINDS[optimizer], risk)
+    name = optimizer or "adam"
+    risk = optimizers.risk_by_name(name, cluster.nodes)
+    job = Job(params, cluster.nodes, optimizers.KINDS[name], risk)
     rungs = ladder.rungs(job)[1:]
     if job.sends(SIGN_BYTES) / cluster.link.bandwidth <= step:  # no budget is needed
         rungs = [rung for rung in rungs if not rung.is_loose]
@@ -76,8 +81,9 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str = "adam") 
     notes = []
     if best.rung is not None:
         code = _code(cluster, best.name, best.rung)
+        notes.append(_GUIDES)
         if best.rung.streams:
-            notes.append(_loss(best.rung, job.kind))
+            notes.append(_loss(best.rung, optimizer, job.kind, seconds))
     notes.append(wording.of_risk(job.risk, MAX_GAP))
     notes += [_round_trip(cluster, step), _BOUNDS]
     filled = (fill(note, 80, break_on_hyphens=False) for note in notes)
@@ -118,13 +124,20 @@ def _verdict(baseline: Row, best: Row) -> str:
     return f"{action}: by these bounds, a step takes {best.bound / baseline.bound:.0%} of the time."
 
 
-def _loss(best: Rung, kind: str) -> str:
+def _loss(best: Rung, optimizer: str | None, kind: str, all_reduce: float) -> str:
     text = f"With {kind}, this method ended up to {best.gap:g} above the baseline's loss in our"
     text += " benchmarks, which have small models and at most 32 workers."
     if kind == "SGD":
         text += " One run lost 1.7 points of accuracy."
         text += " If you cannot risk that, use quantized_gradients()."
-    return text
+    if best.method.compress == "low_rank":
+        text += " If most of your matrices have a side below 32, as in LoRA, take the row above."
+    if not optimizer:
+        text += " Name another optimizer with --optimizer, such as sgd or muon."
+    return (
+        f"{text} Sending the mean model takes {scaled(all_reduce, 's')} for each evaluation, and "
+        "about a seventh of that with exact_mean=False."
+    )
 
 
 def _round_trip(cluster: Cluster, step: float) -> str:

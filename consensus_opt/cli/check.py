@@ -12,7 +12,6 @@ from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.stores import machine
 from consensus_opt.cli import tcp
 from consensus_opt.cli.link import Link, measure
-from consensus_opt.cli.units import scaled
 from consensus_opt.transports.raise_on_all_ranks import gather_json, gather_numbers
 from consensus_opt.verify.job import software
 from consensus_opt.verify.meeting import Rendezvous, find_launch
@@ -49,10 +48,9 @@ class Findings(NamedTuple):
             lines += [f"  {ranks[0].host}: ranks {numbers}, GPUs: {gpus}, {ranks[0].versions}"]
         advice = ""
         if self.link is not None:
-            rate, latency = scaled(8 * self.link.bandwidth, "bit/s"), scaled(self.link.latency, "s")
-            lines += [f"Between nodes: {rate} each way, latency {latency}."]
+            lines += [self.link.describe()]
             settings = [each.settings for ranks in self.nodes for each in ranks]
-            advice = tcp.advice(self.link, settings)
+            advice = tcp.advice(self.link, settings, over_nccl=self.backend == "nccl")
         lines += [f"Warning: {fault}" for fault in self._faults()]
         return "\n\n".join(filter(None, ["\n".join(lines), advice]))
 
@@ -78,8 +76,11 @@ class Findings(NamedTuple):
                 yield f"if you use replica_size: {fault}."
 
 
-def examine(engine: str, timeout: float) -> Findings | None:
-    """Connect the ranks and measure the link; return the findings on rank 0. Collective."""
+def examine(engine: str, timeout: float, pause: float) -> Findings | None:
+    """Connect the ranks and measure the link; return the findings on rank 0. Collective.
+
+    ``pause`` is the seconds for which the link is silent between two rounds.
+    """
     if (here := find_launch()) is None:
         raise ValueError(
             "check needs several ranks, and this process is alone; start it with the launcher and "
@@ -95,7 +96,7 @@ def examine(engine: str, timeout: float) -> Findings | None:
         transport.mean(torch.ones(here.size, device=device))  # NCCL connects in its first call
     numbers = [[each.rank for each in ranks] for ranks in nodes]
     with rendezvous.stage("measure the link", rendezvous.advice, _MEASURING):
-        link = measure(transport, numbers, device) if len(nodes) > 1 else None
+        link = measure(transport, numbers, device, pause) if len(nodes) > 1 else None
         gather_numbers(transport, [0])  # a barrier
         rendezvous.close()
     return Findings(transport.backend, nodes, link) if here.rank == 0 else None

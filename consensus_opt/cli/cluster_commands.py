@@ -5,6 +5,7 @@ import click
 from consensus_opt.backends import horovod_guards
 from consensus_opt.cli import advice, check, units
 from consensus_opt.cli.cluster import BASELINES, Cluster
+from consensus_opt.cli.link import PAUSE
 from consensus_opt.optimizer.choices import Choices
 from consensus_opt.patching import patched
 from consensus_opt.verify import meeting
@@ -15,8 +16,7 @@ _MAX_NODES = 16_384
 _OPTIMIZER = click.option(
     "--optimizer",
     type=advice.optimizer_name,
-    default="adam",
-    help="Your optimizer: adam, sgd, muon, or a name such as lion.",
+    help="Your optimizer: adam, sgd, muon, or a name such as lion.  [default: adam]",
 )
 
 
@@ -41,7 +41,7 @@ def show_plan(
     bandwidth: float,
     latency: float,
     step_time: float,
-    optimizer: str,
+    optimizer: str | None,
     engine: str,
 ) -> None:
     """Compute a bound on each method's step, and show how to start the best.
@@ -68,7 +68,7 @@ def show_check(
     params: int | None,
     step_time: float | None,
     engine: str | None,
-    optimizer: str,
+    optimizer: str | None,
     timeout: float,
 ) -> None:
     """Check that a job's ranks connect, measure their link, and recommend a method.
@@ -86,7 +86,7 @@ def show_check(
     if bool(params) != bool(step_time):
         raise click.UsageError("A plan needs both --params and --step-time; give both or neither.")
     engine = engine or meeting.engine_of_launcher()
-    if (found := check.examine(engine, timeout)) is None:
+    if (found := check.examine(engine, timeout, step_time or PAUSE)) is None:
         return
     if (link := found.link) is None:
         plan = advice.one_node(engine)

@@ -61,7 +61,7 @@ def test_the_simplest_fast_option_is_recommended(where: Cluster, verdict: str) -
     assert ("DDP" in shown) == (where.engine == "torch")
 
 
-def said(where: Cluster, optimizer: str = "adam") -> str:
+def said(where: Cluster, optimizer: str | None = None) -> str:
     return " ".join(advise(where, PARAMS, 1.0, optimizer).split())
 
 
@@ -87,6 +87,7 @@ def test_a_far_link_gets_low_rank_messages_with_adam(nodes: int, link: int, shar
     assert script["optimizer"].method == method
     block = json.loads("{" + code(advise(cluster(link, nodes, 8, "deepspeed"), PARAMS, 1.0)) + "}")
     assert {"compress": "low_rank", **shares}.items() <= block["consensus"].items()
+    assert "as in LoRA, take the row above" in said(cluster(link, nodes))
     assert "low_rank" not in said(cluster(link, nodes), "muon") + said(cluster(10, nodes))
     assert ("low_rank" in said(cluster(link, nodes), "sgd")) == (nodes == 2)
 
@@ -212,4 +213,7 @@ def test_no_round_is_shorter_than_the_round_trip() -> None:
 @pytest.mark.parametrize(("name", "text"), [("adamw", "With Adam"), ("muon", "With Muon")])
 def test_the_loss_is_that_of_the_optimizers_kind(name: str, text: str) -> None:
     assert f"{text}, this method ended up to" in said(cluster(10), name)
+    assert "Sending the mean model takes 10 s for each evaluation" in said(cluster(10), name)
+    assert "Name another optimizer" in said(cluster(10))
+    assert "Name another optimizer" not in said(cluster(10), name)
     assert "our benchmarks do not vouch for local steps" in said(cluster(10), "lion")
