@@ -18,6 +18,7 @@ from consensus_opt.cli.report.files import Column, Table
 from consensus_opt.cli.report.run import Run, steps_of
 
 _OURS, _REFERENCE, _SLOW, _OTHERS = "#0072b2", "#333333", "#d55e00", "#b0b0b0"
+_RANKS = _OURS, "#009e73", "#cc79a7", "#56b4e9", "#333333", "#999933"
 _POINTS, _FEWER_POINTS = 300, 60
 """Times and bytes jump from round to round, and get fewer points than the distance."""
 
@@ -89,7 +90,11 @@ def _distance(axes: Axes, run: Run) -> None:
     axes.set_title(
         "Distance from the mean" if name == "radius" else "Consensus distance", loc="left"
     )
-    _from_zero(axes)
+    positive = rounds[name][rounds[name] > 0]
+    if positive.max() > 100 * np.median(positive):  # a run that diverges
+        axes.set_yscale("log")
+    else:
+        _from_zero(axes)
 
 
 def _bytes(axes: Axes, run: Run) -> None:
@@ -104,6 +109,9 @@ def _bytes(axes: Axes, run: Run) -> None:
     axes.set_title(f"Bytes sent per step, by {text.sender(run)}", loc="left")
     if ((sent > 0) & (ddp > 10 * sent)).any():
         axes.set_yscale("log")
+        low, high = np.log10([sent[sent > 0].min(), np.nanmax([sent, ddp])])
+        axes.set_ylim(10 ** np.floor(low), 10 ** np.ceil(high + 0.05))
+        axes.minorticks_off()
     else:
         _from_zero(axes)
     axes.yaxis.set_major_formatter(EngFormatter("B"))
@@ -111,13 +119,19 @@ def _bytes(axes: Axes, run: Run) -> None:
 
 def _waiting(axes: Axes, run: Run) -> None:
     slow = waiting.stragglers(run.since_last_change())
+    are_many = len(run.ranks) > len(_RANKS)
     labels = set()
-    for rank, table in run.ranks.items():
+    for i, (label, table) in enumerate(run.ranks.items()):
+        color = _RANKS[i % len(_RANKS)]
         pooled = _Pooled(table, _FEWER_POINTS)
-        is_slow = waiting.is_of_any(table, slow)
-        color, label = (_SLOW, f"{rank}, straggler") if is_slow else (_OURS, "one rank each")
+        if waiting.is_of_any(table, slow):
+            color, label = _SLOW, f"{label}, straggler"
+        elif are_many:
+            color, label = _OTHERS, "one rank each"
         waits = pooled.ratio(*waiting.times(table)).clip(max=1)
-        style = {"color": color, "zorder": 2 + is_slow, **pooled.style}
+        if len(gaps := np.diff(table["round"])):  # no line where an elastic job lacked this rank
+            waits[pooled.extremes(np.append(0, gaps))[1] > 3 * np.median(gaps)] = np.nan
+        style = {"color": color, "zorder": 2 + (color == _SLOW), **pooled.style}
         axes.plot(pooled.steps, waits, label=None if label in labels else label, **style)
         labels.add(label)
     axes.set_title("Share of the time spent waiting", loc="left")

@@ -109,14 +109,15 @@ def join(files: Sequence[File]) -> Run:
         runs[-1].append(launch)
     *earlier, launches = runs
     names = {each.file for each in chain(*launches)}
-    for each in chain(*chain(*earlier)):
-        if each.file not in names:
-            raise _mixed(each, launches[0][0])
+    stale = [[each for each in chain(*run) if each.file not in names] for run in earlier]
+    if others := [*filter(None, stale)]:
+        raise _mixed([*others, [*chain(*launches)]])
     if earlier:
         left = counted(len(earlier), "earlier run")
         notes.append(f"Training began again at step 0; this leaves out {left} in the same files.")
     for launch in launches:
-        _check_one_job(launch)
+        if len(groups := _agreeing(launch)) > 1:
+            raise _mixed(groups)
     return _stitched(launches, notes)
 
 
@@ -158,14 +159,18 @@ def _launches(processes: list[_Process]) -> list[list[_Process]]:
     return launches
 
 
-def _check_one_job(launch: list[_Process]) -> None:
-    """Compare each process with the longest, and with those that began as the same rank."""
-    longest, *others = sorted(launch, key=lambda process: -len(process.table))
-    for i, each in enumerate(others):
-        twins = [other for other in others[:i] if other.table["rank"][0] == each.table["rank"][0]]
-        for other in longest, *twins:
-            if not _agree(each.table, other.table):
-                raise _mixed(other, each)
+def _agreeing(launch: list[_Process]) -> list[list[_Process]]:
+    """Group processes that may be ranks of one job; each is compared with a group's longest."""
+    groups: list[list[_Process]] = []
+    for each in sorted(launch, key=lambda process: -len(process.table)):
+        for group in groups:
+            twins = [other for other in group if other.table["rank"][0] == each.table["rank"][0]]
+            if all(_agree(each.table, other.table) for other in (group[0], *twins)):
+                group.append(each)
+                break
+        else:
+            groups.append([each])
+    return groups
 
 
 def _agree(one: Table, other: Table) -> bool:
@@ -178,26 +183,30 @@ def _agree(one: Table, other: Table) -> bool:
     return bool(same.sum() >= 0.9 * len(same))  # a change of members may disturb a few
 
 
-def _mixed(one: _Process, other: _Process) -> ValueError:
+def _mixed(runs: list[list[_Process]]) -> ValueError:
+    texts = [listed(sorted({each.file for each in run}), 3) for run in runs]
     return ValueError(
-        f"the records are of several runs, such as {one.file} and {other.file}; give the files of "
-        "one, and let each run and each optimizer write a file of its own"
+        f"the records are of {len(runs)} runs: {'; '.join(texts[-4:])}; give the files of one, and "
+        "let each run and each optimizer write a file of its own"
     )
 
 
 def _stitched(launches: list[list[_Process]], notes: list[str]) -> Run:
     parts: list[tuple[str, Table]] = []
     resumes = list[float]()
+    repeated = 0
     for launch in launches:
         first = min((each.table[0] for each in launch), key=lambda record: record["round"])
         if parts:
             resumes.append(first["step"])
+            repeated += max(0, max(table["round"][-1] for _, table in parts) + 1 - first["round"])
         parts = [(name, table[table["round"] < first["round"]]) for name, table in parts]
         parts = [part for part in parts if len(part[1])]
         parts += [(each.file, each.table) for each in launch]
     if resumes:
         where = listed([f"{step:,.0f}" for step in resumes])
-        notes.append(f"After a restart the records go on at step {where}; the later ones count.")
+        again = f", and repeat {counted(repeated, 'round')}; the later records count"
+        notes.append(f"After a restart the records go on at step {where}{again * bool(repeated)}.")
     ranks = _by_rank(parts)
     rounds = _each_round_once([*ranks.values()])
     _pool_step_times(rounds, [*ranks.values()])

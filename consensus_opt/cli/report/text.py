@@ -1,5 +1,6 @@
 """The report's sentences: what ran, the findings, and what to change."""
 
+import re
 from collections.abc import Iterator
 from statistics import mode
 from textwrap import TextWrapper
@@ -20,11 +21,13 @@ _WRAPPER = TextWrapper(
 
 
 def title(run: Run) -> str:
-    """Return the last method and its workers."""
+    """Return the method and its workers."""
     if not run.method:
         return "An earlier release's run"
-    workers, size = run.rounds["workers"][-1], run.rounds["ranks_per_worker"][-1]
-    who = counted(workers, "simulated worker" if run.is_simulated else "worker")
+    workers, size = run.rounds["workers"], run.rounds["ranks_per_worker"][-1]
+    who = counted(np.nanmax(workers), "simulated worker" if run.is_simulated else "worker")
+    if np.nanmin(workers) < np.nanmax(workers):
+        who = f"{np.nanmin(workers):,.0f} to {who}"
     return f"{run.method}, {who}" + f" of {size:.0f} ranks" * bool(size > 1)
 
 
@@ -45,7 +48,8 @@ def report(run: Run, notes: list[str]) -> str:
 
 
 def _paragraph(topic: str, text: str) -> str:
-    return _WRAPPER.fill(f"{topic}:".ljust(_INDENT) + text)
+    text = re.sub(r"(?<=\d) (?=[munkMGT]?[sB]\b)", "\0", text)  # a number stays with its unit
+    return _WRAPPER.fill(f"{topic}:".ljust(_INDENT) + text).replace("\0", " ")
 
 
 def _summary(run: Run) -> str:

@@ -1,7 +1,7 @@
 """How long the ranks waited, and for what: a straggler, or the exchanges themselves.
 
 The two call for different changes. A straggler waits for nobody, so its waiting is that for the
-exchanges; from another rank's, the difference of the step times is subtracted.
+exchanges; without its records, the difference of the step times is subtracted from another rank's.
 """
 
 import math
@@ -57,7 +57,7 @@ def findings(run: Run) -> list[Finding]:
     text = f"Waiting took {percent(shares[least])} of the time on {least}"
     text += f", and up to {percent(shares[others[-1]])} on {others[-1]}." if others else "."
     advice = ""
-    if (share := _for_exchanges(run)) >= _MUCH and len(run.rounds) >= _ENOUGH:
+    if (share := _for_exchanges(run, slow)) >= _MUCH and len(run.rounds) >= _ENOUGH:
         remedy = "" if run.is_auto else "auto() fits the method to the link, and "
         advice = f"Waiting for exchanges takes {percent(share)} of the time; {remedy}{LINK_REMEDY}."
         if not _sees_all(run):
@@ -88,10 +88,11 @@ def _writers(table: Table) -> Column:
     return np.asarray(table["rank"] // table["ranks_per_worker"])
 
 
-def _for_exchanges(run: Run) -> float:
+def _for_exchanges(run: Run, slow: Collection[int]) -> float:
     """Return the share of the time in waiting that uneven step times do not explain."""
+    of_stragglers = [table for table in run.ranks.values() if is_of_any(table, slow)]
     shares = []
-    for table in run.ranks.values():
+    for table in of_stragglers or run.ranks.values():
         idle, seconds = times(table)
         rounds = run.rounds[np.searchsorted(run.rounds["round"], table["round"])]
         behind = np.nan_to_num(steps_of(table) * (rounds["slowest_step"] - rounds["fastest_step"]))

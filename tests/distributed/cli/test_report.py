@@ -34,7 +34,7 @@ def test_the_records_of_two_nodes_are_one_run(tmp_path: Path) -> None:
     text, ddp = said(path), 16 * 4 * len(flat(mlp())) // 2  # a rank sends half of a node's bytes
     assert "local_sgd, 2 workers of 2 ranks: 8 rounds" in text
     assert "come from 4 ranks" in text
-    assert "go on at step 10; the later ones count" in text
+    assert "go on at step 10, and repeat 2 rounds" in text
     assert f"of the {scaled(ddp, 'B')} that DDP" in text
     records = [*map(json.loads, path.read_text().splitlines())]
     for rank, summary in enumerate(summaries):

@@ -60,7 +60,7 @@ def test_a_run_that_was_killed_in_mid_line_and_resumed_counts_each_round_once(
     path.write_text(
         path.read_text() + lines(by_formula(range(7, 13), started=2e9, bytes_sent=2000))
     )
-    assert "go on at step 28; the later ones count" in said(path)
+    assert "go on at step 28, and repeat 4 rounds" in said(path)
     assert "sent 18 kB, 38% of the 48 kB" in said(path)  # 6 rounds of 1 kB, and 6 of 2
     assert f"{path}:11." in said(path)
 
@@ -105,7 +105,7 @@ def test_in_an_elastic_job_a_node_changes_its_rank(tmp_path: Path) -> None:
     write(tmp_path / "old.jsonl", survivor[:5], alone, [replace(r, rank=0) for r in survivor[10:]])
     write(tmp_path / "new.jsonl", by_formula(range(11, 21), 1, started=1e9 + 4))
     text = said(tmp_path)
-    assert "local_sgd, 2 workers: 20 rounds" in text
+    assert "1 to 2 workers: 20 rounds" in text
     assert "changed to 1 at step 24 and to 2 at step 44" in text
     assert "resumed" not in text
 
@@ -124,7 +124,7 @@ def test_in_an_elastic_job_a_node_changes_its_rank(tmp_path: Path) -> None:
 def test_files_of_two_runs_are_refused_by_name(other: dict[str, float], tmp_path: Path) -> None:
     write(tmp_path / "a" / "rounds.jsonl", by_formula(TEN))
     write(tmp_path / "b" / "rounds.jsonl", by_formula(TEN, **other))
-    with pytest.raises(ValueError, match=r"runs, such as .*a/rounds.jsonl and .*b/rounds.jsonl;"):
+    with pytest.raises(ValueError, match=r"of 2 runs: .*a/rounds.jsonl; .*b/rounds.jsonl; give"):
         said(tmp_path)
 
 
@@ -173,5 +173,5 @@ def test_a_run_may_be_resumed_by_a_newer_release(tmp_path: Path) -> None:
 
 
 def test_older_files_of_two_runs_are_refused() -> None:
-    with pytest.raises(ValueError, match="of several runs"):
+    with pytest.raises(ValueError, match="of 2 runs"):
         said(SAMPLES / "0.1.0")
