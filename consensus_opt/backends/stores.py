@@ -148,10 +148,10 @@ def all_problems(world: BackendTransport, problem: str) -> str:
     return "; ".join(f"rank {world.job_ranks[texts.index(text)]} {text}" for text in found)
 
 
-def own_address_toward(host: str) -> str:
+def own_address_toward(host: str, family: int = socket.AF_UNSPEC) -> str:
     """Return the address from which this node reaches a host; empty without a route."""
     with suppress(OSError):
-        family, *_, address = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)[0]
+        family, *_, address = socket.getaddrinfo(host, 9, family, socket.SOCK_DGRAM)[0]
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect(address)  # chooses a route, and sends nothing
             return str(probe.getsockname()[0])

@@ -24,7 +24,7 @@ from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.failure_detection import brief
 from consensus_opt.backends.launcher import LaunchInfo, disagreement, local_rank, place
 from consensus_opt.backends.rendezvous import init_process_group, serve_meeting
-from consensus_opt.backends.stores import INTERFACE_VARIABLES, meet
+from consensus_opt.backends.stores import INTERFACE_VARIABLES, meet, own_address_toward
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 lazy from consensus_opt.backends.horovod import hvd
@@ -36,8 +36,8 @@ _GRACE = 3.0
 """Grace period in seconds for the backend's own error, which is more specific than the timer's."""
 _STDERR = 2
 _COMMANDS = {
-    "horovod": "horovodrun --network-interface NAME",
-    "mpi": "mpirun --mca btl_tcp_if_include NAME",
+    "horovod": "horovodrun --network-interface {0}",
+    "mpi": "mpirun --mca btl_tcp_if_include {0}",
 }
 
 
@@ -82,7 +82,7 @@ class Rendezvous:
         self._engine = engine
         self._timeout = timeout
         self._store: Any = None
-        self.advice = _interface_advice(engine)
+        self.advice = interface_advice(engine)
 
     def connect(self) -> BackendTransport:
         """Initialize the backend, and return a transport over all ranks."""
@@ -90,7 +90,8 @@ class Rendezvous:
             torch.cuda.set_device(local_rank() % gpus)
         uses_torch = self._engine not in ("horovod", "mpi")
         if uses_torch and {"MASTER_ADDR", "MASTER_PORT"} <= os.environ.keys():
-            self._wait_for_ranks()
+            last = self._wait_for_ranks()
+            self.advice = interface_advice(self._engine, last)
             advice = self.advice
         else:
             advice = f"Either a rank has not started, or the network is wrong.\n{self.advice}"
@@ -135,8 +136,11 @@ class Rendezvous:
         except (RuntimeError, OSError, ValueError) as error:
             fail(brief(error.__cause__ or error))
 
-    def _wait_for_ranks(self) -> None:
-        """Wait for all ranks at the store, to tell an absent rank from a wrong interface."""
+    def _wait_for_ranks(self) -> str:
+        """Wait for all ranks at the store, to tell an absent rank from a wrong interface.
+
+        Return the address from which the highest rank connected.
+        """
         host, port = os.environ["MASTER_ADDR"].strip("[]"), os.environ["MASTER_PORT"]
         rank = self._here.rank
         limit = timedelta(seconds=self._timeout)
@@ -153,12 +157,13 @@ class Rendezvous:
                 self._store = _TORCH.TCPStore(
                     host, int(port), None, serves, limit, multi_tenant=True
                 )
-            self._store.set(f"check/{rank}", "")
+            self._store.set(f"check/{rank}", own_address_toward(host, socket.AF_INET))
             absent = [*range(self._here.size)]
             while absent := [m for m in absent if not self._store.check([f"check/{m}"])]:
                 if time.monotonic() > deadline:
                     raise TimeoutError(f"ranks {absent} are absent after {self._timeout:g} s")
                 time.sleep(0.1)
+            return str(self._store.get(f"check/{self._here.size - 1}").decode())
 
     def _start_backend(self) -> BackendTransport:
         if self._engine == "horovod":
@@ -179,18 +184,26 @@ class Rendezvous:
             dist.destroy_process_group()
 
 
-def _interface_advice(engine: str) -> str:
-    """Say which interfaces there are, which one is chosen, and how to choose another."""
-    listed = ", ".join(
-        f"{name} ({each.address})"
+def interface_advice(engine: str, peer: str = "") -> str:
+    """Say which interfaces there are, which one is chosen, and how to choose another.
+
+    The suggested one leads to rank 0 or to ``peer``: on rank 0's node, ``MASTER_ADDR`` often
+    resolves to the loopback address.
+    """
+    found = {
+        each.address: name
         for name, addresses in psutil.net_if_addrs().items()
         for each in addresses
         if each.family == socket.AF_INET and name != "lo"
-    )
+    }
+    listed = ", ".join(f"{name} ({address})" for address, name in found.items())
     chosen = ", ".join(f"{n}={os.environ[n]}" for n in INTERFACE_VARIABLES if n in os.environ)
-    command = _COMMANDS.get(engine, "export GLOO_SOCKET_IFNAME=NAME NCCL_SOCKET_IFNAME=NAME")
+    hosts = os.environ.get("MASTER_ADDR"), peer
+    routes = (own_address_toward(host, socket.AF_INET) for host in hosts if host)
+    suggested = next((found[address] for address in routes if address in found), "NAME")
+    command = _COMMANDS.get(engine, "export GLOO_SOCKET_IFNAME={0} NCCL_SOCKET_IFNAME={0}")
     return (
         f"Interfaces here: {listed or 'see ip -br address'}. Chosen: {chosen or 'none'}.\n"
-        f"Select the one that leads to the other nodes: {command}\n"
+        f"Select the one that leads to the other nodes: {command.format(suggested)}\n"
         "If it is selected already, look for a firewall: ranks connect on arbitrary TCP ports."
     )

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import sysconfig
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -53,7 +54,8 @@ def select(texts: Sequence[str]) -> list[Row]:
                 f"--only is {text!r}, which is in no row's name; write a part of one of these: "
                 + "; ".join(row.name for row in rows)
             )
-    return [row for row in rows if any(text.lower() in row.name.lower() for text in texts)]
+    selected = [row for row in rows if any(text.lower() in row.name.lower() for text in texts)]
+    return [row._replace(compiles=True) for row in selected]  # any may be the first to use a kernel
 
 
 def _on_each_rank() -> Iterator[Row]:
@@ -62,14 +64,14 @@ def _on_each_rank() -> Iterator[Row]:
         ("one-bit messages", cpu_signs.SOURCE, self_check.has_kernels),
     ):
         compare = {"against plain operations": partial(_compare_kernels, has_kernels)}
-        yield Row(f"kernels: {name}", compare, [partial(_lacks_kernels, source)])
+        yield Row(f"kernels: {name}", compare, [partial(_lacks_kernels, source)], compiles=True)
     quantized = {
         "fp32": partial(gradients.check_simulation, workers=3, dtype=_FP32),
         "bf16": partial(gradients.check_simulation, workers=2, dtype=_BF16),
         "8 bits": partial(gradients.check_simulation, workers=4, dtype=_FP32, bits=8),
         "2 bits": partial(gradients.check_simulation, workers=3, dtype=_FP32, bits=2),
     }
-    yield Row("simulation: quantized gradients", quantized)
+    yield Row("simulation: quantized gradients", quantized, compiles=True)
     for name, (method, follow) in local_steps.FORMULAS.items():
         check = partial(local_steps.check_simulation, method=method, follow=follow)
         checks = {f"{workers} workers": partial(check, workers=workers) for workers in (2, 4)}
@@ -200,11 +202,18 @@ def _lacks_kernels(source: Path, job: VerifyJob) -> str:
     if os.environ.get("CONSENSUS_OPT_KERNELS") == "0":
         return "CONSENSUS_OPT_KERNELS is 0"
     if job.device.type == "cuda":
-        compilers = [os.environ["CC"]] if "CC" in os.environ else ["gcc", "clang"]
-        if not any(map(shutil.which, compilers)):
-            return "Triton finds no C compiler; install gcc or clang, or name one in CC"
-        return "" if find_spec("triton") else "Triton is not installed"
+        return _lacks_compiler() if find_spec("triton") else "Triton is not installed"
     return "" if is_built(source) else "they were not compiled; see consensus-opt doctor"
+
+
+def _lacks_compiler() -> str:
+    """Look for what Triton needs to build the extension module that launches a kernel."""
+    names = [os.environ["CC"]] if "CC" in os.environ else ["gcc", "clang"]
+    if not any(map(shutil.which, names)):
+        return f"Triton finds no C compiler ({' or '.join(names)}); install one, or name it in CC"
+    if not Path(sysconfig.get_path("include", "posix_prefix"), "Python.h").exists():
+        return "Triton needs Python's C headers; install them, as with apt install python3-dev"
+    return ""
 
 
 def _lacks_nodes(job: VerifyJob) -> str:

@@ -37,11 +37,13 @@ class Row(NamedTuple):
     Attributes:
         checks: Its trainings, by name.
         needs: Each of these prepares something, or returns the reason why the row cannot run.
+        compiles: Whether its checks compile kernels on a GPU.
     """
 
     name: str
     checks: Mapping[str, Check]
     needs: Sequence[Check] = ()
+    compiles: bool = False
 
 
 def run(job: VerifyJob, rows: Sequence[Row]) -> bool:
@@ -60,8 +62,8 @@ def run(job: VerifyJob, rows: Sequence[Row]) -> bool:
         f"backend: {job.world.backend}\n"
     )
     counts = Counter({"passed": 0, "failed": 0, "not run": 0})
-    for row in rows:
-        state, details = _Attempt(job, row).run()
+    for index, row in enumerate(rows):
+        state, details = _Attempt(job, row, later=rows[index + 1 :]).run()
         counts[state] += 1
         show(_line(row, state, details))
     summary = ", ".join(f"{count} {state}" for state, count in counts.items())
@@ -95,9 +97,10 @@ def _has_raised(texts: list[str]) -> bool:
 class _Attempt:
     """One row on this rank. If the ranks cannot agree on its outcome, it ends the process."""
 
-    def __init__(self, job: VerifyJob, row: Row) -> None:
+    def __init__(self, job: VerifyJob, row: Row, later: Sequence[Row]) -> None:
         self._job = job
         self._row = row
+        self._later = later
         self._ending = threading.Lock()
 
     def run(self) -> tuple[str, str]:
@@ -114,7 +117,7 @@ class _Attempt:
             if any(reasons):
                 return "not run", reasons[0] if all(reasons) else _first_fault(reasons)
 
-        compiles = job.device.type == "cuda"  # any check may be the first to use a kernel
+        compiles = row.compiles and job.device.type == "cuda"
         for name, check in row.checks.items():
             faults = self._on_all_ranks(name, check, job.timeout + COMPILE_SECONDS * compiles)
             if _has_raised(faults):
@@ -174,10 +177,13 @@ class _Attempt:
         job.roll_call.call()
         where = f"seen on rank {job.rank}, host {job.hosts[job.rank]}"
         details = f"{name}: {fault} ({where}). {self._name_suspects()}"
+        report = _line(self._row, "failed", details)
+        if later := "; ".join(row.name for row in self._later):
+            report += f"\nnot run  because that ends the job: {later}"
         if set(range(job.rank)) - set(job.roll_call.absent):
             time.sleep(_GRACE)
         faulthandler.dump_traceback()
-        print(_line(self._row, "failed", details), "That ends the job.", sep="\n", flush=True)
+        print(report, flush=True)
         os._exit(1)
 
     def _name_suspects(self) -> str:

@@ -16,6 +16,7 @@ from consensus_opt.backends.launch_order import Versions, fault_of
 from consensus_opt.backends.stores import to_listen_on
 from consensus_opt.cli import units
 from consensus_opt.cli.check import Findings, Rank
+from consensus_opt.verify import meeting
 from tests.benchmarks.test_network import as_root  # noqa: F401
 
 PATIENT = "--timeout=150"  # on a busy machine ranks start far apart
@@ -87,6 +88,7 @@ def test_it_finds_the_machines_and_the_rate_of_their_link() -> None:
     assert re.findall(r"ranks (\[.*\])", shown) == ["[0, 1]", "[2, 3]"]
     (measured,) = re.findall(r"Between nodes: (.*) each way", shown)
     assert 0.5 < units.bandwidth(measured) / rate < 1.05
+    assert "That is the sum of 2 flows" in shown
     assert "tcp_wmem" not in shown
 
 
@@ -138,6 +140,17 @@ def test_the_store_listens_on_all_addresses_only_if_the_right_one_is_unknown(
     entry = socket.AF_INET, socket.SOCK_STREAM, 0, "", (known.get(host, host), 0)
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [entry])
     assert to_listen_on(host, is_one_node) == address
+
+
+def test_a_peer_shows_the_interface_where_rank_0_has_a_name_of_the_loopback(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Debian and Ubuntu give a machine's own name the address 127.0.1.1."""
+    monkeypatch.setenv("MASTER_ADDR", "127.0.1.1")
+    alone = meeting.interface_advice("torch")
+    assert "export GLOO_SOCKET_IFNAME=NAME " in alone
+    for name, address in re.findall(r"(\S+) \(([\d.]+)\)", alone):
+        assert f"export GLOO_SOCKET_IFNAME={name} " in meeting.interface_advice("torch", address)
 
 
 def test_absent_ranks_are_named() -> None:

@@ -106,8 +106,7 @@ def test_a_row_that_hangs_is_named_and_ends_the_job() -> None:
     assert "kernels: one-bit messages" in rows_that("passed", output), output
     assert "fp32: it hangs" in rows_that("failed", output)[HOOK]
     assert "The others wait for host node1 (rank 1)" in rows_that("failed", output)[HOOK]
-    assert "That ends the job." in output
-    assert "FSDP2: local steps" not in output
+    assert "not run  because that ends the job: FSDP2: local steps" in output
 
 
 @pytest.mark.parametrize(
