@@ -145,7 +145,13 @@ def _check_unconnected(backend: str, launch: LaunchInfo) -> None:
 
 
 def _start_mpi(started: str) -> None:
-    runtime.check_running()  # this imports mpi4py, which starts MPI
+    try:
+        runtime.check_running()  # this imports mpi4py, which starts MPI
+    except ImportError as error:
+        raise ImportError(
+            f"{started}, and no backend connects them in this one: {error}; or {_OVER_TORCH} "
+            "before the optimizer"
+        ) from error
     if runtime.MPI.COMM_WORLD.size == 1:
         library = runtime.MPI.Get_library_version().split(",")[0].splitlines()[0]
         raise RuntimeError(

@@ -180,6 +180,9 @@ def _backend_fault(
         return ""
     rank = next(iter(faults or reasons))
     text = f"the backend failed on rank {transport.job_ranks[rank]}: {reasons[rank]}"
+    if named:
+        ranks = [transport.job_ranks[each] for each in named]
+        text += f". Ranks {ranks} have reported nothing since; look at their logs too"
     return f"{text}. {NCCL_ADVICE}" if "nccl" in reasons[rank].lower() else text
 
 

@@ -6,9 +6,12 @@ that machine, so that gloo, NCCL, Horovod and the stores fail as if a peer had c
 on those sockets themselves would also end a sender whose receiver is only late.
 """
 
+import atexit
 import json
 import os
 import socket
+import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -79,6 +82,15 @@ def lost() -> Machine | None:
     return next((each for lifelines in _RUNNING.values() for each in lifelines.lost), None)
 
 
+@atexit.register
+def _name_ended_machines() -> None:
+    """Complete an uncaught error, which the script's own collective call may have raised."""
+    for lifelines in list(_RUNNING.values()) if hasattr(sys, "last_value") else ():
+        time.sleep(bool(lifelines.lines))  # so that the thread looks once more
+        for each in lifelines.ended:
+            write(f"consensus_opt: The {each} had left the job before this rank ended.")
+
+
 class _Lifelines:
     """This rank's connections to the other machines, which reach it at ``host``.
 
@@ -87,6 +99,7 @@ class _Lifelines:
 
     def __init__(self, host: str, ends_process: bool = False) -> None:
         self.lines: dict[socket.socket, Machine] = {}
+        self.ended: list[Machine] = []
         self.lost: list[Machine] = []
         self._patience = patience()
         self._ends_process = ends_process
@@ -121,7 +134,8 @@ class _Lifelines:
             except OSError:
                 self._give_up(self.lines.pop(line))
             else:  # the rank has ended, or a new machine has its address
-                for each in self._sockets_to(self.lines.pop(line)):
+                self.ended.append(self.lines.pop(line))
+                for each in self._sockets_to(self.ended[-1]):
                     _send_probes(each)  # a new machine resets these too; no last message is lost
             line.close()
 

@@ -12,11 +12,13 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from itertools import count
 from typing import Any
+from warnings import warn
 
 import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
+from consensus_opt.backends.launcher import local_rank, local_size
 from consensus_opt.errors import TIMEOUT, PeerError
 from consensus_opt.patching import patched, require
 
@@ -103,6 +105,13 @@ def is_own(group: Any) -> bool:
 
 def of_replica(size: int, timeout: float | None = None) -> tuple[Any, Any]:
     """Return :func:`of_worker` for workers of ``size`` consecutive ranks; collective."""
+    if (local_size() or 1) % size == 0 and (dist.get_rank() - local_rank()) % size:
+        warn(
+            f"a worker is {size} consecutive ranks, and the launcher has spread these over several "
+            "nodes, so gradients cross the network in every step; start the job with mpirun "
+            "--map-by slot or srun --distribution=block",
+            stacklevel=2,
+        )
     return of_worker([range(r, r + size) for r in range(0, dist.get_world_size(), size)], timeout)
 
 

@@ -25,7 +25,7 @@ import torch
 
 from consensus_opt.elastic import schema
 from consensus_opt.elastic.membership import Membership, Watched
-from consensus_opt.elastic.roster import Progress, Record, Roster, Wish
+from consensus_opt.elastic.roster import Progress, Record, Roster, View, Wish
 from consensus_opt.elastic.store import Address
 from consensus_opt.elastic.transport import MemberTransport
 from consensus_opt.elastic.waiter import Interrupted
@@ -190,7 +190,7 @@ class Job:
             self._log_changes(before, roster)
             self._connect(roster)
         elif kind == "left out":
-            self.log("the others have gone on without this node")
+            self.log(content)
         elif kind == "left":
             self.log("this node has left the job, and the others go on")
             self.membership.leave()
@@ -220,7 +220,7 @@ class Job:
                 return "mismatch", _mismatch(where, membership)
             is_listed = roster.members.get(self.name) == membership.record.ticket
             if is_listed or (self.roster and self.roster.key != roster.key):
-                answer = ("roster", json.dumps(roster)) if is_listed else ("left out", None)
+                answer = ("roster", json.dumps(roster)) if is_listed else self._left_out(view)
                 return self._count_failure(view.records.keys() - view.silent) or answer
             if self.roster and view.has_committed_after_loop(membership.record):
                 return "committed", None
@@ -231,6 +231,13 @@ class Job:
         if time.monotonic() > self._deadline:
             return "error", f"{self._stalled()}, or set a longer timeout=. {_SAVE}"
         return None
+
+    def _left_out(self, view: View) -> tuple[str, str]:
+        loaded = max((view.records[name].clock for name in view.present()), default=0)
+        own = self.membership.record
+        if own.wish == "admit" and loaded > own.position[0]:
+            return "left out", f"a node has loaded step {loaded}, and the job goes on from there"
+        return "left out", "the others have gone on without this node"
 
     def _count_failure(self, living: set[str]) -> tuple[str, str] | None:
         """Give up where calls fail again and again, although all members reach the store."""

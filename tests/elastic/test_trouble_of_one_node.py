@@ -294,7 +294,7 @@ def test_a_dead_job_resumes_from_a_checkpoint_and_from_a_later_one_that_comes_la
         assert (first["step"], first["own"]) == (40, steps_of(0)[-1]["own"])
         site.wait(lambda: steps_of(fresh)[-1]["size"] == 2)
         assert all(each["step"] < 2 or each["step"] >= 40 for each in steps_of(fresh))
-        assert "gone on without this node" in site.log(fresh)
+        assert "a node has loaded step 40, and the job goes on from there" in site.log(fresh)
         assert "rounds, sent" not in site.log(later)  # an admission is no evaluation
         assert "Warning" not in site.log(later) + site.log(fresh)
 

@@ -129,7 +129,7 @@ def test_an_elastic_script_under_horovodrun_outlives_its_machines(tmp_path: Path
 
 
 def test_a_busy_rank_and_a_stalled_link_are_not_lost(tmp_path: Path) -> None:
-    """In the end rank 1 is killed, and rank 0 fails in its own collective."""
+    """In the end rank 1 is killed, and rank 0 names it, although its own collective has failed."""
     place = "WORLD_SIZE=2 MASTER_ADDR=host1 MASTER_PORT=29500"
     command = f"{place} consensus-opt run -- python -m tests.spot.waiting {PATIENCE + 2}"
     with rented(tmp_path, 2, 1e5, **VARIABLES) as machines:
@@ -143,6 +143,7 @@ def test_a_busy_rank_and_a_stalled_link_are_not_lost(tmp_path: Path) -> None:
         machines.replace("host2")
         assert machines.status_of(first) == 1
     assert "is lost" not in machines.log
+    assert "The machine host2 (10.0.0.2, rank 1) had left the job" in machines.log
 
 
 @pytest.mark.parametrize("text", ["0", "1m", "-5", "4.5", "100000"])

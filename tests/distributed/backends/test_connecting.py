@@ -99,6 +99,7 @@ def test_R241_an_error_that_comes_at_once_blames_no_slow_rank() -> None:
         assert text.startswith(f"the backend failed on rank {rank}: NCCL error")
         assert "/dev/shm" in text
         assert not {"slow,", "timeout,", "within"} & set(text.split())
+    assert "Ranks [0] have reported nothing" in second[2]
 
 
 def come_late(rank: int) -> str:

@@ -66,6 +66,10 @@ def group_by_node(rank: int) -> None:
         patch.setenv("LOCAL_WORLD_SIZE", "2")
         wrap(model := DDP(mlp()), replica_size="node")
         torch.testing.assert_close(gradients(model, rank), gradients(mlp(), rank, rank ^ 2))
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            wrap(DDP(mlp()), replica_size=2)
+        assert any("--map-by slot" in str(each.message) for each in caught) == (rank in (1, 2))
 
 
 def nest_all(rank: int, names: list[str]) -> dict[str, Any]:

@@ -438,7 +438,9 @@ def test_without_mpi4py_the_error_says_what_to_install() -> None:
         "import os; os.environ.update(OMPI_COMM_WORLD_RANK='0', OMPI_COMM_WORLD_SIZE='2')\n"
         "found.find_transport(1.0)"
     )
-    assert error.startswith("ImportError: consensus_opt.integrations.mpi needs mpi4py")
+    assert error.startswith(
+        "ImportError: mpirun of Open MPI started 2 processes (OMPI_COMM_WORLD_SIZE)"
+    )
     assert "apt install openmpi-bin libopenmpi-dev && pip install mpi4py" in error
 
 

@@ -20,12 +20,11 @@ def test_a_lifeline_that_is_closed_in_order_is_no_lost_machine() -> None:
         other = lifelines.Machine("other", "host2", *proxy.getsockname(), [], [])
         watching._connect([other])
         proxy.accept()[0].close()
-    assert list(watching.lines.values()) == [other]
     for line in watching.lines:
         line.setblocking(True)  # so that the first look sees the end
     for _ in range(2):
         watching._poll()
-    assert (watching.lines, watching.lost) == ({}, [])
+    assert (watching.ended, watching.lost) == ([other], [])
 
 
 def ask_a_rank_without_descriptors(rank: int) -> bytes:
