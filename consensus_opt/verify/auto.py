@@ -3,6 +3,8 @@
 What it chooses on the real link depends on the clock. So the other checks give it a link.
 """
 
+from dataclasses import replace
+
 import torch
 
 from consensus_opt import auto
@@ -22,9 +24,8 @@ def check(job: VerifyJob, train: Trainer, is_slow: bool, has_unequal_data: bool 
     """Train; on a slow link, the workers must take local steps unless their data differ."""
     shapes = [(16 * job.replica_size, 256)] * 3
     method = _SLOW if is_slow else auto()
-    task = Task(
-        method, torch.float32, shapes, _STEPS, job.replica_size, has_unequal_data=has_unequal_data
-    )
+    task = Task(method, torch.float32, shapes, _STEPS, job.replica_size, has_uneven_columns=True)
+    task = replace(task, has_unequal_data=has_unequal_data)
     history = train(job, task).history
     start = [seen[: _IDENTICAL_STEPS + 1] for seen in history]
     faults = [

@@ -54,12 +54,12 @@ class Trained(NamedTuple):
 type Trainer = Callable[[VerifyJob, Task], Trained]
 
 
-def ddp(job: VerifyJob, task: Task) -> Trained:
+def ddp(job: VerifyJob, task: Task, calls_local_gradients: bool = False) -> Trained:
     """Train with DistributedDataParallel and a ``ConsensusOptimizer``."""
     transport = _shared(job, "torch", lambda: find_transport(job.timeout, None, job.replica_size))
     model = Model(task, job)
     wrapper = in_ddp(model)
-    if not task.method.keeps_workers_identical:
+    if calls_local_gradients:
         local_gradients(wrapper, transport.group if isinstance(transport, WorkersOfDDP) else None)
     inner = task.inner(model.parameters())
     optimizer = ConsensusOptimizer(inner, task.method, model=wrapper, transport=transport)
@@ -113,9 +113,8 @@ def mpi(job: VerifyJob, task: Task) -> Trained:
     return _fit(job, task, model, optimizer)
 
 
-def horovod(job: VerifyJob, task: Task) -> Trained:
-    """Train with our ``DistributedOptimizer``, over the transport that it takes by default."""
-    name = "gloo" if task.method.keeps_workers_identical else None
+def horovod(job: VerifyJob, task: Task, name: str | None = None) -> Trained:
+    """Train with our ``DistributedOptimizer``, over the transport of this name."""
     transport = _shared(
         job, f"horovod {name}", lambda: over_horovod(None, job.timeout, job.replica_size, name)
     )

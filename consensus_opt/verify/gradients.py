@@ -40,7 +40,8 @@ _MOST_ERROR = {2: 0.5, 4: 0.12, 8: 0.015}
 
 def check(job: VerifyJob, train: Trainer, dtype: torch.dtype, bits: int = 4) -> str:
     """Train, and return the first fault that this rank finds; collective."""
-    task = Task(quantized_gradients(bits), dtype, _SHAPES, _STEPS, job.replica_size)
+    method = quantized_gradients(bits)
+    task = Task(method, dtype, _SHAPES, _STEPS, job.replica_size, has_uneven_columns=True)
     trained = train(job, task)
     between_ranks = compare_histories(job, trained.history, job.world.size)
     with_all_reduce = _compare_with_all_reduce(job, task, trained.history, _MOST_ERROR[bits])
@@ -49,7 +50,7 @@ def check(job: VerifyJob, train: Trainer, dtype: torch.dtype, bits: int = 4) -> 
 
 def check_simulation(job: VerifyJob, workers: int, dtype: torch.dtype, bits: int = 4) -> str:
     """Compare stacked workers on this rank's device with the reference."""
-    task = Task(quantized_gradients(bits), dtype, _SHAPES[:5], _STEPS, replica_size=1)
+    task = Task(quantized_gradients(bits), dtype, _SHAPES[:5], _STEPS, 1, has_uneven_columns=True)
     for layer, found in enumerate(simulate(task, workers, job.device)):
         expected = _reference(task, layer, _whole(task, layer), workers, dtype)
         if fault := difference(found, expected.unsqueeze(1)):

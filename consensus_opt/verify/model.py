@@ -46,6 +46,7 @@ class Task:
         overflows: The steps, counted from 0, in which the last rank's gradients are not finite.
             If there are any, the training scales its loss.
         has_unequal_data: Whether each worker has a drift of its own, which only rounds can undo.
+        has_uneven_columns: Whether matrices have columns of unequal scale, and a row of zeros.
     """
 
     method: Method
@@ -56,6 +57,7 @@ class Task:
     inner: Callable[[Any], torch.optim.Optimizer] = partial(torch.optim.SGD, lr=1.0)  # noqa: RUF009
     overflows: Sequence[int] = ()
     has_unequal_data: bool = False
+    has_uneven_columns: bool = False
 
     @property
     def sizes(self) -> list[int]:
@@ -70,8 +72,7 @@ class Task:
 class Data:
     """The gradients of one layer for all ranks and steps, in fp32.
 
-    For identical workers, they have columns of different magnitudes and a row of zeros. Under a
-    controller they have a common drift, which keeps its decisions far from their thresholds.
+    Under a controller they have a common drift, which keeps its decisions far from its thresholds.
     """
 
     def __init__(self, task: Task, layer: int, device: torch.device) -> None:
@@ -86,7 +87,7 @@ class Data:
         self._has_unequal_data = task.has_unequal_data
         self._drift = 0
         scales = torch.full(self._shape, unit)
-        if task.method.keeps_workers_identical and len(self._shape) == 2:
+        if task.has_uneven_columns and len(self._shape) == 2:
             scales /= 2 ** (torch.arange(self._shape[1]) % 5)
             scales[1] = 0
         if task.method.name != "controlled_streaming" and task.method.auto is None:

@@ -88,7 +88,8 @@ def _between_ranks() -> Iterator[Row]:
     needs_mpi: list[Check] = [partial(VerifyJob.why_not, engine="mpi"), _start_mpi]
     needs_horovod: list[Check] = [partial(VerifyJob.why_not, engine="horovod"), _start_horovod]
 
-    yield from _of_backend("DDP", engines.ddp, needs_torch)
+    local = partial(engines.ddp, calls_local_gradients=True)
+    yield from _of_backend("DDP", engines.ddp, local, needs_torch)
     yield Row("DDP: quantized_hook", _quantized(engines.hook), needs_torch)
     yield Row("FSDP2: quantized gradients", _quantized(engines.fsdp2), needs_torch)
     yield Row("FSDP2: local steps", _in_shards(engines.fsdp2, engines.fsdp2), needs_torch)
@@ -96,10 +97,12 @@ def _between_ranks() -> Iterator[Row]:
     stages = [partial(zero.train, stage=stage) for stage in range(4)]
     for stage, train in enumerate(stages):
         yield Row(f"ZeRO-{stage}: quantized gradients", _quantized(train), needs_deepspeed)
-    yield Row("ZeRO: local steps", _in_shards(stages[3], stages[2]), needs_deepspeed)
+    small = [partial(train, reduce_bucket_size=zero.SMALL_BUFFER) for train in stages]
+    yield Row("ZeRO: local steps", _in_shards(small[3], small[2]), needs_deepspeed)
     yield Row("ZeRO: auto", _auto(stages[2]), needs_deepspeed)
-    yield from _of_backend("MPI", engines.mpi, needs_mpi)
-    yield from _of_backend("Horovod", engines.horovod, needs_horovod)
+    yield from _of_backend("MPI", engines.mpi, engines.mpi, needs_mpi)
+    over_gloo = partial(engines.horovod, name="gloo")  # the default of quantized gradients
+    yield from _of_backend("Horovod", over_gloo, engines.horovod, needs_horovod)
 
     # These come last, because their patches stay.
     without_method = unedited.train_without_method
@@ -126,7 +129,8 @@ def _between_ranks() -> Iterator[Row]:
             yield Row(f"{title}: {name}", command | checks, [*needs, _is_under_run])
 
 
-def _of_backend(name: str, train: Trainer, needs: list[Check]) -> Iterator[Row]:
+def _of_backend(name: str, train: Trainer, local: Trainer, needs: list[Check]) -> Iterator[Row]:
+    """Yield the rows of one backend; ``local`` is its script for methods with local steps."""
     quantized = _quantized(train)
     for bits in 8, 2:
         quantized[f"{bits} bits"] = partial(gradients.check, train=train, dtype=_FP32, bits=bits)
@@ -134,7 +138,7 @@ def _of_backend(name: str, train: Trainer, needs: list[Check]) -> Iterator[Row]:
     yield Row(f"{name}: quantized gradients", by_rank, needs)
     yield Row(f"{name}: nodes of several ranks", quantized, [*needs, _lacks_nodes])
 
-    check = partial(local_steps.check, train=train)
+    check = partial(local_steps.check, train=local)
     controlled = partial(check, method=CONTROLLED)
     streamed: dict[str, Check] = {
         "SGD": controlled,
@@ -142,7 +146,7 @@ def _of_backend(name: str, train: Trainer, needs: list[Check]) -> Iterator[Row]:
         "GradScaler": partial(controlled, overflows=[5]),
         "blocking": partial(check, method=controlled_streaming(share=2)),
         "bf16": partial(check, method=_WHOLE_MODEL, dtype=_BF16),
-        "low rank": partial(low_rank.check, train=train),
+        "low rank": partial(low_rank.check, train=local),
         "uncompressed": partial(check, method=STREAMING),
         "fp16 messages": partial(check, method=streaming()),
     }

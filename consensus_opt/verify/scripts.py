@@ -194,7 +194,7 @@ class DeepSpeedScript(Script):
     def _distribute(self, task: Task) -> None:
         self.optimizer = self.inner = task.inner(self.model.parameters())
         power = LOSS_SCALE.bit_length() - 1
-        config = zero.config_for(task, stage=2) | {
+        config = zero.config_for(task, stage=2, reduce_bucket_size=zero.SMALL_BUFFER) | {
             "fp16": {"enabled": True, "initial_scale_power": power, "hysteresis": 1},
             "checkpoint": {"use_node_local_storage": True},
         }

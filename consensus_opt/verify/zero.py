@@ -13,6 +13,9 @@ from consensus_opt.verify.job import VerifyJob
 from consensus_opt.verify.model import PASSES, Model, Task
 from consensus_opt.verify.prefix import as_under_run
 
+SMALL_BUFFER = 1 << 16
+"""The default allocates gigabytes. With quantized gradients, the adapter chooses."""
+
 
 def start(job: VerifyJob) -> str:
     """Connect DeepSpeed, or say why it cannot train here. On a CPU it may compile an extension."""
@@ -33,11 +36,13 @@ def start(job: VerifyJob) -> str:
     return ""
 
 
-def train(job: VerifyJob, task: Task, stage: int, is_unedited: bool = False) -> Trained:
+def train(
+    job: VerifyJob, task: Task, stage: int, is_unedited: bool = False, **zero: int
+) -> Trained:
     """Train at a stage of ZeRO, with a ``"consensus"`` block or under ``consensus-opt run``."""
     model = Model(task, job)
     inner = task.inner(model.parameters())
-    config = config_for(task, stage)
+    config = config_for(task, stage, **zero)
     if not is_unedited:
         config["consensus"] = {"method": task.method, "replica_size": job.replica_size}
     with as_under_run(job) if is_unedited else nullcontext():
@@ -59,7 +64,7 @@ def train(job: VerifyJob, task: Task, stage: int, is_unedited: bool = False) -> 
     return Trained(history, shards, has_master_weights=True)
 
 
-def config_for(task: Task, stage: int) -> dict[str, Any]:
+def config_for(task: Task, stage: int, **zero: int) -> dict[str, Any]:
     """Return DeepSpeed's configuration, without a ``"consensus"`` block."""
     is_bf16 = task.dtype == torch.bfloat16
     return {
@@ -72,8 +77,7 @@ def config_for(task: Task, stage: int) -> dict[str, Any]:
             "stage": stage,
             "overlap_comm": stage > 1 or is_bf16,  # without it, we drive stage 1's reduction
             "stage3_param_persistence_threshold": 1000,
-            # The default allocates gigabytes. With quantized gradients, the adapter chooses.
-            **({} if task.method.keeps_workers_identical else {"reduce_bucket_size": 1 << 16}),
+            **zero,
         },
     }
 

@@ -132,7 +132,8 @@ def test_a_worker_is_a_node_or_a_part_of_the_only_one(nodes: str, size: int) -> 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_a_workers_mean_is_exact_however_a_backend_computes_it(dtype: torch.dtype) -> None:
     for size in {replica_size_for(["a"] * ranks + ["b"] * ranks) for ranks in range(1, 33)}:
-        data = Data(Task(quantized_gradients(), dtype, [(100, 100)], 1, size), 0, CPU)
+        task = Task(quantized_gradients(), dtype, [(100, 100)], 1, size, has_uneven_columns=True)
+        data = Data(task, 0, CPU)
         terms = [data.of_pass(r, 0, k).to(dtype) for r in range(size) for k in range(PASSES)]
         (expected,) = data.of_workers(1, 0)
         reciprocal = torch.tensor(1 / size, dtype=dtype)
