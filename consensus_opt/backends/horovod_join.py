@@ -63,8 +63,9 @@ def _adopt_largest_clocks(optimizers: dict[int, Any], answered: set[int]) -> Non
     ranks = allgather_values(own, "clocks")
     for port, optimizer in optimizers.items():
         found = {ranks[rank].get(port) for rank in _across(optimizer).job_ranks}
-        if len(found) > 1 and None not in found and optimizer.workers.has_rounds:
-            _answer(optimizer)
+        if len(found) > 1 and None not in found:
+            optimizer._keeper.adopt_largest_clock()
+            optimizer.transport.wait_for_round()
 
 
 def _by_port() -> dict[int, Any]:

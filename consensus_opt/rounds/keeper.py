@@ -228,6 +228,9 @@ class Keeper(ABC):
         """Return those that each worker trains by itself, and gets back after the mean model."""
         return []
 
+    def adopt_largest_clock(self) -> None:
+        """Make the next round due at the same time on ranks that have all joined; collective."""
+
     def report_loss(self, loss: Any) -> None:
         """Take note of a step's loss."""
 

@@ -342,6 +342,9 @@ class Rounds(Keeper):
             self.assign(clock=self.state.clock - 1)  # the others have not taken that step yet
         return call
 
+    def adopt_largest_clock(self) -> None:
+        self.answer()
+
     # ------------------------------------------------------------------ between steps
 
     def own_parameters(self) -> list[Tensor]:
