@@ -184,7 +184,7 @@ def simulate(_: int, model: Model, links: Sequence[cluster.Cluster], host: HostT
     runs = []
     for link in links:
         seconds = {"one node": job.on_one_node, "fp32": job.all_reduce(link, 4)}
-        if link.has_fp16:
+        if link.engine != "mpi":
             seconds["fp16"] = job.all_reduce(link, 2)
         for level in levels:
             seconds[level] = job.ours(optimizers[level, link.backend == "nccl"], link, host[level])

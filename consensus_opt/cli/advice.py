@@ -19,6 +19,7 @@ _FP16 = {
     "horovod": "optimizer = hvd.DistributedOptimizer(\n"
     "    optimizer, model.named_parameters(), compression=hvd.Compression.fp16\n)",
 }
+"""How each engine sends gradients in fp16; MPI has no standard sum in half precision."""
 _WORTH_IT = 0.9
 """A change of the script is advised only if a step may then take less than this fraction."""
 _GUIDES = (
@@ -101,7 +102,7 @@ def _baselines(cluster: Cluster, job: Job, step: float) -> list[Row]:
     hidden = 0.0 if cluster.engine in ("deepspeed", "mpi") else BACKWARD * step
     baseline = BASELINES[cluster.engine]
     widths = {baseline: float(FP32_BYTES)}
-    if cluster.has_fp16:
+    if cluster.engine in _FP16:
         widths[f"{baseline}, fp16 gradients"] = FP32_BYTES / 2
     rows = []
     for name, width in widths.items():

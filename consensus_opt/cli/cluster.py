@@ -39,11 +39,6 @@ class Cluster:
         return "gloo" if self.engine == "horovod" else "nccl"
 
     @property
-    def has_fp16(self) -> bool:
-        """Whether gradients can be sent in fp16; MPI has no standard sum in half precision."""
-        return self.engine != "mpi"
-
-    @property
     def cycle(self) -> float:
         """The seconds in which Horovod's ranks agree on an operation; 0 under other engines."""
         crossings = _HOROVOD_CROSSINGS * self.nodes
