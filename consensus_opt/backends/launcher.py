@@ -8,7 +8,6 @@ in a container or a pod that has exported ``RANK``. Nothing here starts a backen
 import os
 import re
 import sys
-from dataclasses import dataclass
 from multiprocessing import parent_process
 from typing import NamedTuple
 from warnings import warn
@@ -17,8 +16,7 @@ import torch
 import torch.distributed as dist
 
 
-@dataclass(frozen=True)
-class LaunchInfo:
+class LaunchInfo(NamedTuple):
     """The rank of this process and the world size, according to a launcher."""
 
     launcher: str

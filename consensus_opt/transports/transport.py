@@ -12,9 +12,8 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, NoReturn, Protocol
+from typing import Any, NamedTuple, NoReturn, Protocol
 
 import torch
 from torch import Tensor
@@ -250,8 +249,7 @@ class SoloTransport(Transport):
         return values.detach().cpu().unsqueeze(0)
 
 
-@dataclass(frozen=True)
-class Terms:
+class Terms(NamedTuple):
     """How one worker mixes: ``scale * (own x_m + sum over peers (factor x_j))``."""
 
     own: float
