@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import sysconfig
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -53,7 +54,8 @@ def select(texts: Sequence[str]) -> list[Row]:
                 f"--only is {text!r}, which is in no row's name; write a part of one of these: "
                 + "; ".join(row.name for row in rows)
             )
-    return [row for row in rows if any(text.lower() in row.name.lower() for text in texts)]
+    selected = [row for row in rows if any(text.lower() in row.name.lower() for text in texts)]
+    return [row._replace(compiles=True) for row in selected]  # any may be the first to use a kernel
 
 
 def _on_each_rank() -> Iterator[Row]:
@@ -62,14 +64,14 @@ def _on_each_rank() -> Iterator[Row]:
         ("one-bit messages", cpu_signs.SOURCE, self_check.has_kernels),
     ):
         compare = {"against plain operations": partial(_compare_kernels, has_kernels)}
-        yield Row(f"kernels: {name}", compare, [partial(_lacks_kernels, source)])
+        yield Row(f"kernels: {name}", compare, [partial(_lacks_kernels, source)], compiles=True)
     quantized = {
         "fp32": partial(gradients.check_simulation, workers=3, dtype=_FP32),
         "bf16": partial(gradients.check_simulation, workers=2, dtype=_BF16),
         "8 bits": partial(gradients.check_simulation, workers=4, dtype=_FP32, bits=8),
         "2 bits": partial(gradients.check_simulation, workers=3, dtype=_FP32, bits=2),
     }
-    yield Row("simulation: quantized gradients", quantized)
+    yield Row("simulation: quantized gradients", quantized, compiles=True)
     for name, (method, follow) in local_steps.FORMULAS.items():
         check = partial(local_steps.check_simulation, method=method, follow=follow)
         checks = {f"{workers} workers": partial(check, workers=workers) for workers in (2, 4)}
@@ -86,7 +88,8 @@ def _between_ranks() -> Iterator[Row]:
     needs_mpi: list[Check] = [partial(VerifyJob.why_not, engine="mpi"), _start_mpi]
     needs_horovod: list[Check] = [partial(VerifyJob.why_not, engine="horovod"), _start_horovod]
 
-    yield from _of_backend("DDP", engines.ddp, needs_torch)
+    local = partial(engines.ddp, calls_local_gradients=True)
+    yield from _of_backend("DDP", engines.ddp, local, needs_torch)
     yield Row("DDP: quantized_hook", _quantized(engines.hook), needs_torch)
     yield Row("FSDP2: quantized gradients", _quantized(engines.fsdp2), needs_torch)
     yield Row("FSDP2: local steps", _in_shards(engines.fsdp2, engines.fsdp2), needs_torch)
@@ -94,10 +97,12 @@ def _between_ranks() -> Iterator[Row]:
     stages = [partial(zero.train, stage=stage) for stage in range(4)]
     for stage, train in enumerate(stages):
         yield Row(f"ZeRO-{stage}: quantized gradients", _quantized(train), needs_deepspeed)
-    yield Row("ZeRO: local steps", _in_shards(stages[3], stages[2]), needs_deepspeed)
+    small = [partial(train, reduce_bucket_size=zero.SMALL_BUFFER) for train in stages]
+    yield Row("ZeRO: local steps", _in_shards(small[3], small[2]), needs_deepspeed)
     yield Row("ZeRO: auto", _auto(stages[2]), needs_deepspeed)
-    yield from _of_backend("MPI", engines.mpi, needs_mpi)
-    yield from _of_backend("Horovod", engines.horovod, needs_horovod)
+    yield from _of_backend("MPI", engines.mpi, engines.mpi, needs_mpi)
+    over_gloo = partial(engines.horovod, name="gloo")  # the default of quantized gradients
+    yield from _of_backend("Horovod", over_gloo, engines.horovod, needs_horovod)
 
     # These come last, because their patches stay.
     without_method = unedited.train_without_method
@@ -124,7 +129,8 @@ def _between_ranks() -> Iterator[Row]:
             yield Row(f"{title}: {name}", command | checks, [*needs, _is_under_run])
 
 
-def _of_backend(name: str, train: Trainer, needs: list[Check]) -> Iterator[Row]:
+def _of_backend(name: str, train: Trainer, local: Trainer, needs: list[Check]) -> Iterator[Row]:
+    """Yield the rows of one backend; ``local`` is its script for methods with local steps."""
     quantized = _quantized(train)
     for bits in 8, 2:
         quantized[f"{bits} bits"] = partial(gradients.check, train=train, dtype=_FP32, bits=bits)
@@ -132,7 +138,7 @@ def _of_backend(name: str, train: Trainer, needs: list[Check]) -> Iterator[Row]:
     yield Row(f"{name}: quantized gradients", by_rank, needs)
     yield Row(f"{name}: nodes of several ranks", quantized, [*needs, _lacks_nodes])
 
-    check = partial(local_steps.check, train=train)
+    check = partial(local_steps.check, train=local)
     controlled = partial(check, method=CONTROLLED)
     streamed: dict[str, Check] = {
         "SGD": controlled,
@@ -140,7 +146,7 @@ def _of_backend(name: str, train: Trainer, needs: list[Check]) -> Iterator[Row]:
         "GradScaler": partial(controlled, overflows=[5]),
         "blocking": partial(check, method=controlled_streaming(share=2)),
         "bf16": partial(check, method=_WHOLE_MODEL, dtype=_BF16),
-        "low rank": partial(low_rank.check, train=train),
+        "low rank": partial(low_rank.check, train=local),
         "uncompressed": partial(check, method=STREAMING),
         "fp16 messages": partial(check, method=streaming()),
     }
@@ -200,11 +206,18 @@ def _lacks_kernels(source: Path, job: VerifyJob) -> str:
     if os.environ.get("CONSENSUS_OPT_KERNELS") == "0":
         return "CONSENSUS_OPT_KERNELS is 0"
     if job.device.type == "cuda":
-        compilers = [os.environ["CC"]] if "CC" in os.environ else ["gcc", "clang"]
-        if not any(map(shutil.which, compilers)):
-            return "Triton finds no C compiler; install gcc or clang, or name one in CC"
-        return "" if find_spec("triton") else "Triton is not installed"
+        return _lacks_compiler() if find_spec("triton") else "Triton is not installed"
     return "" if is_built(source) else "they were not compiled; see consensus-opt doctor"
+
+
+def _lacks_compiler() -> str:
+    """Look for what Triton needs to build the extension module that launches a kernel."""
+    names = [os.environ["CC"]] if "CC" in os.environ else ["gcc", "clang"]
+    if not any(map(shutil.which, names)):
+        return f"Triton finds no C compiler ({' or '.join(names)}); install one, or name it in CC"
+    if not Path(sysconfig.get_path("include", "posix_prefix"), "Python.h").exists():
+        return "Triton needs Python's C headers; install them, as with apt install python3-dev"
+    return ""
 
 
 def _lacks_nodes(job: VerifyJob) -> str:
