@@ -11,7 +11,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, version
-from pathlib import Path
 from typing import NamedTuple
 
 from consensus_opt.compression.cpu import is_built
@@ -78,9 +77,6 @@ def examine(timeout: float) -> Iterator[Status]:
         else:
             yield Status(package, "broken", f"{details}; reinstall it: {remedy}")
     yield cpu_kernels(timeout)
-    built = os.environ.get("TORCH_EXTENSIONS_DIR", "~/.cache/torch_extensions")
-    for lock in sorted(Path(built).expanduser().glob("**/lock")):  # a killed compiler leaves one
-        yield Status("lock", "found", f"DeepSpeed may hang; unless a compiler runs now: rm {lock}")
 
 
 def cpu_kernels(timeout: float) -> Status:

@@ -196,17 +196,3 @@ def test_doctor_reads_what_a_noisy_import_found_and_why_a_bad_one_failed() -> No
     noisy = "print('[INFO] hello'); print('no newline', end=' '); found = 'version 1'"
     assert doctor.run(noisy, timeout=60.0) == (True, "version 1")
     assert doctor.run("import os; os._exit(7)", timeout=60.0) == (False, "ended with status 7")
-
-
-@pytest.mark.slow
-def test_doctor_warns_of_a_lock_that_a_killed_compiler_left(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setenv(*FORKED, "")
-    monkeypatch.setenv("TORCH_EXTENSIONS_DIR", str(tmp_path))
-    monkeypatch.setattr(doctor, "BACKENDS", {})
-    lock = tmp_path / "some_op" / "lock"
-    lock.parent.mkdir()
-    lock.touch()
-    assert main(["doctor"]) == 0
-    assert f"rm {lock}" in capsys.readouterr().out
