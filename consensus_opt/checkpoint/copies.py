@@ -17,17 +17,9 @@ _ACL = "system.posix_acl_access"
 _ANY_NAME = re.compile(".+")
 
 
-def entries(folder: Path) -> list[Path]:
-    """Return what a folder holds, or nothing if it cannot be listed."""
-    try:
-        return list(folder.iterdir())
-    except OSError:
-        return []
-
-
 def walk(folder: Path, names: re.Pattern[str], within: str = "") -> Iterator[Path]:
     """Yield the files and subfolders whose relative paths match; a subfolder follows its files."""
-    for each in entries(folder):
+    for each in folder.glob("*"):  # nothing for a file, or a folder that cannot be listed
         if names.fullmatch(within + each.name):
             yield from walk(each, names, f"{within}{each.name}/")
             yield each

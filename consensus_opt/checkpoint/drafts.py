@@ -75,7 +75,7 @@ class Draft(NamedTuple):
 
     def locks(self) -> list[Path]:
         """Return the locks of all processes that take part in this save on this disk."""
-        found = (each for each in copies.entries(self.home) if each.suffix == ".lock")
+        found = self.home.glob(".*.lock")
         return sorted(each for each in found if each.name.startswith(self._prefix))
 
     def make_current(self, saved: str = "") -> None:
@@ -130,7 +130,7 @@ def clear_killed_saves(own: Draft, *, of_any_host: bool = False) -> None:
     """
     own_targets = (own.target, own.home) if own.target.is_dir() else (own.target,)
     locks: dict[Draft, list[Path]] = defaultdict(list)
-    for each in copies.entries(own.home):
+    for each in own.home.glob(".*"):
         if found := _HIDDEN.fullmatch(each.name):
             draft = Draft(own.home, found["name"], int(found["mark"], 16))
             locks[draft] += [each] if each.suffix == ".lock" else []
