@@ -22,11 +22,6 @@ def new_mark() -> int:
     return 1 + secrets.randbits(52)
 
 
-def shared_mark(transport: Transport) -> int:
-    """Return a new mark that is the same on all ranks; collective."""
-    return min(of_all_ranks(transport, new_mark()))
-
-
 def of_all_ranks(transport: Transport, number: int) -> set[int]:
     """Return the distinct numbers of all ranks; collective."""
     numbers: list[float] = [number]

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from consensus_opt.checkpoint import model_state
-from consensus_opt.checkpoint.marks import mark_of, marked, of_all_ranks, shared_mark
+from consensus_opt.checkpoint.marks import mark_of, marked, new_mark, of_all_ranks
 from consensus_opt.transports import Transport
 
 _BESIDE = "digests of the optimizer's file"
@@ -35,7 +35,7 @@ _VALUES_PER_TENSOR = 1024
 
 def of_save(folder: Path, transport: Transport) -> dict[str, Any]:
     """Return the marks of workers that save together; collective."""
-    mark = shared_mark(transport)  # when this returns, the framework has saved on all ranks
+    mark = max(of_all_ranks(transport, new_mark()))  # now the framework has saved on all ranks
     digests = of_all_ranks(transport, _file_digest(folder))  # each node may have its own file
     return marked({_BESIDE: sorted(digests)}, mark)
 
