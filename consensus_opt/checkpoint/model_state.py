@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from consensus_opt.rounds.agreement import handshake
 from consensus_opt.rounds.parameters import WRAPPERS
-from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.transport import Transport
 
 type State = dict[str, Any]
@@ -35,12 +35,8 @@ def common(state: State, transport: Transport, keep: Iterable[Tensor] = ()) -> d
         for name, value in state.items()
         if _is_dense(value) and value.nbytes > _SMALL and value.data_ptr() not in kept
     }
-    for level in transport.levels():
-        if longest := int(gather_numbers(level, [len(own)]).max()):
-            rows = gather_numbers(level, [*own.values(), *[-1] * (longest - len(own))])
-            everywhere = set.intersection(*map(set, rows.tolist()))
-            own = {name: number for name, number in own.items() if number in everywhere}
-    return own
+    everywhere = set(handshake.common(transport.levels(), map(str, own.values())))
+    return {name: number for name, number in own.items() if str(number) in everywhere}
 
 
 def omit(state: State, fingerprints: Mapping[str, int]) -> State:

@@ -36,7 +36,7 @@ from consensus_opt.integrations import replica_folders
 from consensus_opt.integrations.fsdp_gradients import FSDPRoute
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
-from consensus_opt.rounds.agreement.handshake import Call
+from consensus_opt.rounds.agreement.handshake import Call, common
 from consensus_opt.transports import SoloTransport, Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
@@ -240,8 +240,7 @@ def _common(states: dict[str, Any], optimizer: ConsensusOptimizer, others: Trans
     local = {name: v.to_local() for name, v in states.items() if isinstance(v, DTensor)}
     held = (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad)
     identical = model_state.common(local, others, keep=(p.to_local() for p in held))
-    votes = gather_numbers(optimizer.workers.shards, [name in identical for name in local])
-    return {name for name, agreed in zip(local, votes.all(0), strict=True) if agreed}
+    return set(common([optimizer.workers.shards], identical))
 
 
 def _check(parameter: Tensor, mesh: DeviceMesh, shard: str) -> None:
