@@ -5,7 +5,6 @@ are added modulo 2^64. So any change of one word changes the sum. Changes of sev
 two flipped signs or two swapped values, cancel with a probability of about 2^-32 at most.
 """
 
-import hashlib
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
@@ -13,6 +12,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from consensus_opt.rounds.agreement.handshake import fingerprint
 from consensus_opt.transports.tensors import in_memory_order, local
 
 ABSENT = 0
@@ -66,7 +66,7 @@ class Checksums:
         for device, copy in self._copies.items():
             for index, value in zip(self._owners[device], copy.values.tolist(), strict=True):
                 sums[index].append(value)
-        return [_digest(each) if each else ABSENT for each in sums]
+        return [fingerprint(str(each)) if each else ABSENT for each in sums]
 
 
 def _words(tensor: Tensor) -> Tensor:
@@ -102,8 +102,3 @@ def _weights(count: int, device: torch.device) -> Tensor:
         weights.mul_(_MULTIPLIER)
         weights.bitwise_xor_(weights >> 29)
     return weights.bitwise_or_(1)
-
-
-def _digest(sums: list[int]) -> int:
-    digest = hashlib.blake2b(str(sums).encode(), digest_size=8).digest()
-    return int.from_bytes(digest, "little", signed=True)
