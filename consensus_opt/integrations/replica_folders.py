@@ -3,6 +3,7 @@
 import io
 import os
 import re
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -28,11 +29,7 @@ class _Mount(FileSystem):
     """A disk that may refuse to rename the metadata, which ``torch`` writes last."""
 
     def rename(self, path: str | os.PathLike[str], new_path: str | os.PathLike[str]) -> None:
-        try:
-            super().rename(path, new_path)
-        except OSError:
-            copies.copy(Path(path), Path(new_path))
-            os.unlink(path)
+        shutil.move(path, new_path, lambda old, new: copies.copy(Path(old), Path(new)))
 
 
 def folder(parent: str | Path, replica: int) -> Path:
