@@ -20,7 +20,7 @@ from consensus_opt.checkpoint import copies
 from consensus_opt.checkpoint.folders import saving
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.integrations.deepspeed import start
-from consensus_opt.integrations.deepspeed.checkpoints import checksums, conversion, layout, saves
+from consensus_opt.integrations.deepspeed.checkpoints import checksums, conversion, layout
 from consensus_opt.integrations.deepspeed.checkpoints.failures import ALL_RANKS, writing
 from consensus_opt.optimizer import KEY
 from consensus_opt.prefix.notices import say_on_rank_0
@@ -72,8 +72,6 @@ class _Rewriter:
         root = Path(options.pop("load_dir"))
         tag = options.pop("tag", None)
         tag = layout.latest(root) if tag is None else tag
-        if tag is not None and engine.use_node_local_storage():
-            saves.compare_disks(root, str(tag))
         saved = conversion.find_other_sharding(engine, root, tag, options)
         if saved is None:
             path, client_state = plain_load(*args, **kwargs)

@@ -146,8 +146,6 @@ class Checkpoints:
     def _load_worker(self, worker: int, load_dir: str | Path, tag: Any, given: Any) -> Any:
         root = Path(load_dir)
         tag = self._latest(worker, root) if tag is None else tag
-        if tag is not None and self._engine.use_node_local_storage():
-            saves.compare_disks(root, str(tag))
         to_convert = conversion.find_other_sharding(self._engine, root, tag, given)
         files = None
         if to_convert is None:

@@ -68,6 +68,8 @@ def loads_optimizer(options: dict[str, Any]) -> bool:
 
 def find_other_sharding(engine: Any, root: Path, tag: Any, options: dict[str, Any]) -> Saved | None:
     """Return the checkpoint if it has to be converted for ``load_checkpoint(**options)``."""
+    if tag is not None and engine.use_node_local_storage():
+        saves.compare_disks(root, str(tag))  # raises unless all ranks see the same save
     loads_shards = engine.zero_optimization() and loads_optimizer(options)
     if tag is None or not loads_shards or engine.load_universal_checkpoint():
         return None
