@@ -9,6 +9,7 @@ from torch.nn.utils.parametrize import ParametrizationList
 from torch.nn.utils.spectral_norm import SpectralNorm
 
 from consensus_opt.advice import advice
+from consensus_opt.patching import patched
 from consensus_opt.rounds.agreement.handshake import common
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.parameters import is_statistic
@@ -104,8 +105,6 @@ def fit_spectral_norms(models: Sequence[nn.Module]) -> None:
                 hook.compute_weight(module, do_power_iteration=True)
         if isinstance(module, ParametrizationList):
             for norm in (each for each in module if isinstance(each, _SpectralNorm)):
-                mode = norm.training
-                norm.training = True
-                for _ in range(_POWER_ITERATIONS):
-                    module()
-                norm.training = mode
+                with patched(norm, training=True):
+                    for _ in range(_POWER_ITERATIONS):
+                        module()
