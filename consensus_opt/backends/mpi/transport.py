@@ -74,7 +74,7 @@ class MPITransport(BackendTransport):
         self._pid = os.getpid()
         self._use(comm)
         check_thread()
-        self.takes_threads = _is_thread_multiple()
+        self.takes_threads = MPI.Query_thread() == MPI.THREAD_MULTIPLE
         self.job_ranks = comm.group.Translate_ranks()  # to those of COMM_WORLD
         EXITS.timeout = max(EXITS.timeout, self.timeout)
         EXITS.listen()
@@ -213,7 +213,7 @@ class MPITransport(BackendTransport):
     def __del__(self) -> None:
         with suppress(Exception):  # the interpreter may be shutting down
             ours = self._owns and os.getpid() == self._pid and not MPI.Is_finalized()
-            if ours and not _ABANDONED and (MPI.Is_thread_main() or _is_thread_multiple()):
+            if ours and not _ABANDONED and (MPI.Is_thread_main() or self.takes_threads):
                 self._comm.Free()
 
 
@@ -268,10 +268,6 @@ class _LivenessCheck(LivenessCheck):
 
 def _buffer(tensor: Tensor) -> Any:
     return [tensor.numpy() if tensor.is_cpu else tensor, MPI.BYTE]
-
-
-def _is_thread_multiple() -> bool:
-    return MPI.Query_thread() == MPI.THREAD_MULTIPLE
 
 
 def _is_done(request: MPI.Request) -> bool:
