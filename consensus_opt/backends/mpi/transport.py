@@ -115,11 +115,9 @@ class MPITransport(BackendTransport):
         """Send the values to all peers; each rank adds them in the order of the ranks."""
         peers = [peer for peer in range(self.size) if peer != self.rank]
         stack = ExitStack()
-        terms = {self.rank: values}
-        for peer in peers:
-            terms[peer] = stack.enter_context(self.scratch(values))
         sends = [(peer, values) for peer in peers]
-        receives = [(peer, terms[peer]) for peer in peers]
+        receives = [(peer, stack.enter_context(self.scratch(values))) for peer in peers]
+        terms = {self.rank: values} | dict(receives)
         self._count(len(peers) * values.nbytes)
         messages = self._start(sends, receives, _SUM)
 
