@@ -21,6 +21,7 @@ from consensus_opt.transports.raise_on_all_ranks import gather_json
 
 _MAY_HANG = "each GPU uses NCCL both inside its worker and between workers, so NCCL may hang"
 _SERIALIZES = "so NCCL's calls inside a worker wait for those between workers"
+_warn_once = cache(warn)
 
 
 class Versions(NamedTuple):
@@ -108,8 +109,3 @@ def warn_of_unordered_nccl(
     if not any(level.rank for level in levels):
         for warning in describe(faults):
             _warn_once(warning)
-
-
-@cache
-def _warn_once(warning: str) -> None:
-    warn(warning, stacklevel=2)
