@@ -6,7 +6,9 @@ repeats an interrupted call, then ``job``, which votes on it, and ``roster`` for
 The nodes never unpickle what they receive, and they reject malformed data. Nothing is encrypted.
 """
 
-from consensus_opt.elastic.store import configured_address
+import os
+
+from consensus_opt.elastic.store import STORE
 from consensus_opt.methods import Method
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.rounds import Rounds
@@ -16,6 +18,6 @@ lazy from consensus_opt.elastic.workers import ElasticWorkers
 def find_rounds(inventory: Inventory, method: Method) -> Rounds:
     """Return rounds, among the members of an elastic job where the environment names a store."""
     rounds = Rounds(inventory, method)
-    if address := configured_address():
+    if address := os.environ.get(STORE):
         rounds.workers = ElasticWorkers(rounds, address)
     return rounds

@@ -5,7 +5,6 @@ Its keys are ``release``, ``settings``, ``roster``, ``names`` (of the nodes whos
 """
 
 import json
-import os
 import socket
 import threading
 from collections.abc import Callable, Collection
@@ -21,11 +20,6 @@ from consensus_opt.elastic.roster import Record, Roster
 STORE = "CONSENSUS_OPT_STORE"
 """The environment variable that makes a job elastic: the address of its store."""
 PORT = 29511
-
-
-def configured_address() -> str | None:
-    """Return the store's address from the environment; without one the job is not elastic."""
-    return os.environ.get(STORE)
 
 
 class Address(NamedTuple):

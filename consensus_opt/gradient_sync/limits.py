@@ -3,7 +3,7 @@
 import os
 
 from consensus_opt.advice import UNDER_PREFIX, advice
-from consensus_opt.elastic.store import STORE, configured_address
+from consensus_opt.elastic.store import STORE
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.transport import Transport
 
@@ -11,7 +11,7 @@ from consensus_opt.transports.transport import Transport
 def check_fixed_size() -> None:
     """Raise ``ValueError`` in an elastic job, unless the prefix follows Horovod's resets."""
     is_horovods = os.environ.get("HOROVOD_ELASTIC") == "1" and not UNDER_PREFIX.is_set()
-    if configured_address() or is_horovods:
+    if os.environ.get(STORE) or is_horovods:
         raise ValueError(
             advice(
                 "this job is elastic, and quantized_gradients() needs the same ranks in every "

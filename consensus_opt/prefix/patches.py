@@ -4,6 +4,7 @@ Each library has its own module, and ``job.py`` holds what they share. A method 
 script sets up itself takes precedence. If the command has no effect, one line says why.
 """
 
+import os
 from functools import cache, partial
 from typing import Any
 
@@ -15,7 +16,7 @@ from torch.optim.optimizer import (
 
 from consensus_opt.advice import UNDER_PREFIX
 from consensus_opt.elastic.node import refuse
-from consensus_opt.elastic.store import configured_address
+from consensus_opt.elastic.store import STORE
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.prefix import ddp, deepspeed, distributed_checkpoint, fsdp, horovod, script_calls
 from consensus_opt.prefix.ddp.optimizer import adopt
@@ -105,7 +106,7 @@ def _patch_engines(job: PrefixedJob) -> list[Adopter]:
     horovod.install(job)
     deepspeed.install(job)
     env_file.install()
-    if configured_address():
+    if os.environ.get(STORE):
         register_optimizer_step_pre_hook(_refuse_elastic_job)
     register_optimizer_step_post_hook(partial(_report_unhandled, job, set()))
     return [partial(adopt, job, wrappers), sharded.adopt_local]
