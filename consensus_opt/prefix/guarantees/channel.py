@@ -61,7 +61,7 @@ class Channel:
 
     def __init__(self, connect: Connect) -> None:
         self._transport = connect()
-        self._thread: ThreadPoolExecutor | None = None
+        self._thread = ThreadPoolExecutor(1)  # its thread starts at the first use
         self._latest: Future[_Started] | None = None
         self.close = weakref.finalize(self, self._transport.drop_messages)
 
@@ -112,9 +112,7 @@ class Channel:
         return self._start(add, needs_gpu=not values.is_cpu)
 
     def _start(self, operation: Callable[[], _Started], needs_gpu: bool) -> Message:
-        if needs_gpu and self._thread is None:
-            self._thread = ThreadPoolExecutor(1)
-        if self._thread is None:
+        if not needs_gpu and self._latest is None:
             return partial(_wait, operation())
         future = self._thread.submit(operation)
         self._latest = future
