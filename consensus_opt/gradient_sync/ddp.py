@@ -38,27 +38,20 @@ def advice_on_buffers(found: Iterable[DDP]) -> str:
 
 
 class BucketHook:
-    """Hands the buckets of one DDP to an exchange."""
+    """Hands the buckets of an exchange's ``number``-th DDP to that exchange."""
 
-    exchange: Exchange
-
-    def __init__(self) -> None:
-        self.ddp: Any = lambda: None  # a weak reference, once it serves a DDP
+    def __init__(self, ddp: DDP, exchange: Exchange, number: int = 0) -> None:
+        exchange.is_under_ddp = True
+        exchange.checker.names |= {id(p): name for name, p in ddp.module.named_parameters()}
+        self.ddp: Any = ref(ddp)
+        self.exchange = exchange
+        self.names = {id(p): f"{number} {i}" for i, p in enumerate(ddp._module_parameters)}
+        self._comparison = Comparison(exchange, number)
+        self._averaged: set[int] = set()  # the ids of the parameters that have been in a bucket
+        self._chunks: dict[tuple[int, ...], list[list[Gradient]]] = {}  # by a bucket's parameters
         # The chunks of each bucket in flight, and the future through which DDP gets its buffer.
         self._started: list[tuple[list[Pending], Any, torch.Tensor]] = []
         self._index = -1  # of this pass's latest bucket
-
-    def serve(self, ddp: DDP, exchange: Exchange, number: int = 0) -> None:
-        """From now on, give this exchange the buckets of its ``number``-th DDP."""
-        exchange.is_under_ddp = True
-        exchange.checker.names |= {id(p): name for name, p in ddp.module.named_parameters()}
-        if self.ddp() is not ddp or self.exchange is not exchange:
-            self._comparison = Comparison(exchange, number)
-            self._averaged: set[int] = set()  # the ids of the parameters that have been in a bucket
-        self.ddp = ref(ddp)
-        self.exchange = exchange
-        self.names = {id(p): f"{number} {i}" for i, p in enumerate(ddp._module_parameters)}
-        self._chunks: dict[tuple[int, ...], list[list[Gradient]]] = {}  # by a bucket's parameters
 
     def average(self, bucket: Any) -> Any:
         """Start a bucket. The last one waits for all, so that errors reach ``backward()``."""

@@ -84,7 +84,7 @@ class QuantizedState:
     def _set_up(self, method: Method, replica_size: ReplicaSize) -> None:
         self._method = method
         self._replica_size = replica_size
-        self._hook = BucketHook()
+        self._hook: BucketHook | None = None
         self._timer = StepTimer()
         self._exchange = Exchange.of(method)
         self._exchange.timing = self._timer.waiting
@@ -102,13 +102,13 @@ class QuantizedState:
         self._set_up(method, replica_size)
         self._exchange.load(residuals)
 
-    def _serve(self, ddp: DDP) -> None:
+    def _serve(self, ddp: DDP) -> BucketHook:
         """Average the gradients of this DDP; one that replaces another keeps its residuals."""
         self._connection = _connect(ddp, self._method, self._replica_size)
         check_fixed_size()
         self._exchange.connect(self._connection.transport)
         self._exchange.open()
-        self._hook.serve(ddp, self._exchange)
+        self._hook = BucketHook(ddp, self._exchange)
         self._announcer.is_announced = False
         self._start_log(ddp)
         if self._method.check_identical and self._exchange.ranks > 1:
@@ -116,6 +116,7 @@ class QuantizedState:
             checker.turn_on(self._connection.log, SoloTransport())
             _CHECKERS.add(checker)
             _watch_optimizers()
+        return self._hook
 
     def _start_log(self, ddp: DDP) -> None:
         job = self._connection.job
@@ -128,10 +129,10 @@ class QuantizedState:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     @without_autocast()
-    def _end_step(self, device: torch.device) -> None:
+    def _end_step(self, ddp: DDP, device: torch.device) -> None:
         """Log a backward pass as a step, because a hook does not see the optimizer's steps."""
         if not self._announcer.is_announced:  # so that no ConsensusOptimizer averages them again
-            self._announcer.claim(self._hook.ddp()._module_parameters)
+            self._announcer.claim(ddp._module_parameters)
         connection = self._connection
         self._clock = next(connection.step_numbers)
         connection.log.count_step(self._clock)
@@ -167,11 +168,11 @@ def quantized_hook(
     """
     hook = state._hook
     parameter = bucket.parameters()[0]
-    if hook.ddp() is None or id(parameter) not in hook.names:
-        state._serve(state._find(parameter))
+    if hook is None or hook.ddp() is None or id(parameter) not in hook.names:
+        hook = state._serve(state._find(parameter))
     future: torch.futures.Future[Tensor] = hook.average(bucket)
     if bucket.is_last() and not is_capturing(parameter.device):
-        state._end_step(parameter.device)
+        state._end_step(hook.ddp(), parameter.device)
     return future
 
 

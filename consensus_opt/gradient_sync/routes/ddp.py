@@ -123,8 +123,7 @@ class DDPRoute(Route):
         assert self._exchange is not None
         self._check(found, may_widen=self._is_changed)
         self._without_ddp.within_worker()  # a resumed script has made its DDP after the load
-        buckets = BucketHook()
-        buckets.serve(found, self._exchange, self._finder.number(found))
+        buckets = BucketHook(found, self._exchange, self._finder.number(found))
         hook_of(found).across_workers(self._claimed, buckets.average, self._exchange.ranks)
 
     def check_across_workers(self) -> None:

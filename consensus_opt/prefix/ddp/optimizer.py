@@ -102,8 +102,7 @@ class _Route(Route):
             return
         hook.is_adopted = True
         if self._exchange is not None:
-            buckets = BucketHook()
-            buckets.serve(hook.ddp(), self._exchange, list(self.hooks).index(hook))
+            buckets = BucketHook(hook.ddp(), self._exchange, list(self.hooks).index(hook))
             hook.across_workers(parameters, buckets.average, self._exchange.ranks)
         elif hook.worker_ranks is None:
             hook.within_worker(self._group)

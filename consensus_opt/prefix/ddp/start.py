@@ -45,6 +45,4 @@ def first_gradients(ddp: Any, replica_size: ReplicaSize, is_frugal: bool) -> Buc
     exchange.frugal_values = FRUGAL_PASSES * values if is_frugal else 0
     exchange.connect(between_workers(None, replica_size, None) or TorchTransport())
     exchange.open()
-    buckets = BucketHook()
-    buckets.serve(ddp, exchange)
-    return buckets
+    return BucketHook(ddp, exchange)
