@@ -91,7 +91,6 @@ class QuantizedState:
         self._recorder = StepRecorder(self._exchange)
         self._announcer = Announcer([])
         self._sinks: Sequence[Sink] = ()
-        self._clock = 0
         self._has_warned = False
 
     def __getstate__(self) -> tuple[Any, ...]:
@@ -134,11 +133,11 @@ class QuantizedState:
         if not self._announcer.is_announced:  # so that no ConsensusOptimizer averages them again
             self._announcer.claim(ddp._module_parameters)
         connection = self._connection
-        self._clock = next(connection.step_numbers)
-        connection.log.count_step(self._clock)
-        self._exchange.checker.step = self._clock + 1
+        clock = next(connection.step_numbers)
+        connection.log.count_step(clock)
+        self._exchange.checker.step = clock + 1
         if connection.job.workers > 1:
-            record = self._exchange.checker.with_times(self._recorder.end_step(self._clock), device)
+            record = self._exchange.checker.with_times(self._recorder.end_step(clock), device)
             idle_seconds = self._timer.take_idle_seconds(device, record.wait_seconds)
             record = connection.log.add(record, connection.job, idle_seconds)
             for sink in self._sinks:
