@@ -130,6 +130,12 @@ class DDPHook:
         """Whether gradients stay among fewer ranks than the job has."""
         return self.is_routed and len(self.worker_ranks or ()) < dist.get_world_size()
 
+    @property
+    def is_in_join(self) -> bool:
+        """Whether the script has entered DDP's ``join()``."""
+        ddp = self.ddp()
+        return ddp is not None and bool(ddp._join_config.enable)
+
     def _apply(self) -> None:
         """Let the other messages of the DDP go to the same ranks as its gradients."""
         ddp = self.ddp()
@@ -192,9 +198,7 @@ class DDPHook:
         return allreduce_hook(self._reducers_group, bucket)
 
     def _average_in_worker(self, bucket: Any) -> Any:
-        ddp = self.ddp()
-        is_in_join = ddp is not None and ddp._join_config.enable
-        is_out_of_data = is_in_join and not is_in_backward()
+        is_out_of_data = self.is_in_join and not is_in_backward()
         if is_out_of_data and self.has_other_workers and bucket.index() == 0:
             self.spare_steps -= 1
             if self.spare_steps < 0:  # the others would wait for this rank in their round

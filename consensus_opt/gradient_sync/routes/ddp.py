@@ -220,8 +220,7 @@ class DDPRoute(Route):
         if self._is_new:
             self._first_step()
         for hook in self._hooks():
-            is_in_join = hook.ddp()._join_config.enable
-            if is_in_join and not self._is_in_join and hook.has_other_workers:
+            if hook.is_in_join and not self._is_in_join and hook.has_other_workers:
                 self._is_in_join = True
                 hook.ddp().require_backward_grad_sync = True  # so that a rank without data raises
                 warn(JOIN_ADVICE, stacklevel=4)

@@ -119,11 +119,6 @@ class PrefixedHook(DDPHook):
         else:
             self._quantized._exchange.load(saved)
 
-    @property
-    def is_in_join(self) -> bool:
-        """Whether the script has entered DDP's ``join()``."""
-        return bool(self.ddp()._join_config.enable)
-
     def _apply(self) -> None:
         super()._apply()
         if self._first_gradients is not None:

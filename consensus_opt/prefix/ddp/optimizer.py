@@ -116,7 +116,7 @@ class _Route(Route):
         return any(each.get("broadcast_buffers") for each in settings)
 
     def obstacle(self) -> str:
-        return JOINS if any(each.ddp() and each.is_in_join for each in self.hooks) else ""
+        return JOINS if any(each.is_in_join for each in self.hooks) else ""
 
     def after_step(self, spare_steps: Callable[[], int]) -> None:
         self._has_taken_local_steps = True
