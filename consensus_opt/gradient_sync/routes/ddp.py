@@ -123,8 +123,7 @@ class DDPRoute(Route):
         assert self._exchange is not None
         self._check(found, may_widen=self._is_changed)
         self._without_ddp.within_worker()  # a resumed script has made its DDP after the load
-        buckets = BucketHook()
-        buckets.serve(found, self._exchange, self._finder.number(found))
+        buckets = BucketHook(found, self._exchange, self._finder.number(found))
         hook_of(found).across_workers(self._claimed, buckets.average, self._exchange.ranks)
 
     def check_across_workers(self) -> None:
@@ -221,8 +220,7 @@ class DDPRoute(Route):
         if self._is_new:
             self._first_step()
         for hook in self._hooks():
-            is_in_join = hook.ddp()._join_config.enable
-            if is_in_join and not self._is_in_join and hook.has_other_workers:
+            if hook.is_in_join and not self._is_in_join and hook.has_other_workers:
                 self._is_in_join = True
                 hook.ddp().require_backward_grad_sync = True  # so that a rank without data raises
                 warn(JOIN_ADVICE, stacklevel=4)

@@ -102,8 +102,7 @@ class _Route(Route):
             return
         hook.is_adopted = True
         if self._exchange is not None:
-            buckets = BucketHook()
-            buckets.serve(hook.ddp(), self._exchange, list(self.hooks).index(hook))
+            buckets = BucketHook(hook.ddp(), self._exchange, list(self.hooks).index(hook))
             hook.across_workers(parameters, buckets.average, self._exchange.ranks)
         elif hook.worker_ranks is None:
             hook.within_worker(self._group)
@@ -117,7 +116,7 @@ class _Route(Route):
         return any(each.get("broadcast_buffers") for each in settings)
 
     def obstacle(self) -> str:
-        return JOINS if any(each.ddp() and each.is_in_join for each in self.hooks) else ""
+        return JOINS if any(each.is_in_join for each in self.hooks) else ""
 
     def after_step(self, spare_steps: Callable[[], int]) -> None:
         self._has_taken_local_steps = True
