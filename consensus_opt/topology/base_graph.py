@@ -28,11 +28,8 @@ def base_graph(n: int, k: int) -> tuple[Phase, ...]:
     at_once = _simple_base_graph(range(n), k)
     smooth = (p for p in range(n, 0, -1) if n % p == 0 and _fewest_factors(p, k + 1) is not None)
     q = n // next(smooth)
-    if q not in (1, n):
-        grouped = _grouped_base_graph(n, q, k)
-        if len(grouped) < len(at_once):
-            return grouped
-    return at_once or ((),)
+    grouped = _grouped_base_graph(n, q, k)
+    return min(at_once, grouped, key=len) or ((),)
 
 
 def _grouped_base_graph(n: int, q: int, k: int) -> tuple[Phase, ...]:
