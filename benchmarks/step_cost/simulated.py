@@ -35,6 +35,13 @@ HostTimes = Mapping[str, Sequence[float]]
 OnBucket = Callable[[PredictedBucket], None]
 
 
+def _backend(link: cluster.Cluster) -> str:
+    """Return what carries one-bit rounds: "nccl", or through the host "gloo", "horovod", "mpi"."""
+    if link.engine == "mpi" or link.through_horovod:
+        return link.engine
+    return "gloo" if link.engine == "horovod" else "nccl"
+
+
 class Job(Cluster):
     """A model on nodes of 8 GPUs. Each tensor takes an equal share of the backward pass."""
 
@@ -111,11 +118,11 @@ class Job(Cluster):
     def ours(self, optimizer: Any, link: cluster.Cluster, host: Sequence[float]) -> float:
         """Return the seconds of this optimizer's steps behind a link."""
         across, speed = optimizer.transport.across, link.bandwidth / 8
-        if link.backend == "nccl":
+        if _backend(link) == "nccl":
             self.set_speed(across, speed, link.latency)
             time_host_messages(self.gpu, across, link.host_message)
         else:
-            time_host_messages(self.gpu, across, link.host_message, speed, link.backend)
+            time_host_messages(self.gpu, across, link.host_message, speed, _backend(link))
         before, self.gpu.python_seconds = host
         passes = partial(self.passes, self.inside, before)
         return train(self.gpu, passes, [optimizer], WARM_UP, STEPS).seconds
@@ -127,7 +134,7 @@ class Job(Cluster):
         """
         *of_bucket, of_step = host
         starting, sending, receiving, finishing = (partial(self._after, s) for s in of_bucket)
-        transport, speed = self._transport(link.backend == "nccl"), link.bandwidth / 8
+        transport, speed = self._transport(_backend(link) == "nccl"), link.bandwidth / 8
         self.set_speed(transport.across, speed, link.latency)
         time_host_messages(self.gpu, transport.across, link.host_message, speed)
         total = sum(p.numel() for p in self.parameters)
@@ -148,7 +155,7 @@ class Job(Cluster):
         def passes() -> None:
             self._passes(buckets, start, finishing(_finish))
             self.gpu.pause(
-                of_step + link.host_message * (link.backend != "nccl")
+                of_step + link.host_message * (_backend(link) != "nccl")
             )  # ranks negotiate
 
         self.gpu.python_seconds = 0.0
@@ -179,7 +186,7 @@ def simulate(_: int, model: Model, links: Sequence[cluster.Cluster], host: HostT
     nodes = links[0].nodes
     job = Job(model, nodes)
     levels = model.levels(nodes)
-    ways = dict.fromkeys(link.backend == "nccl" for link in links)
+    ways = dict.fromkeys(_backend(link) == "nccl" for link in links)
     optimizers = {(level, way): job.wrap(levels[level], way) for level in levels for way in ways}
     runs = []
     for link in links:
@@ -187,7 +194,9 @@ def simulate(_: int, model: Model, links: Sequence[cluster.Cluster], host: HostT
         if link.engine != "mpi":
             seconds["fp16"] = job.all_reduce(link, 2)
         for level in levels:
-            seconds[level] = job.ours(optimizers[level, link.backend == "nccl"], link, host[level])
+            seconds[level] = job.ours(
+                optimizers[level, _backend(link) == "nccl"], link, host[level]
+            )
         seconds["quantized"] = job.quantized(link, host["quantized"])
         run = {"link": vars(link), "host": host}
         runs.append(run | {key: round(each, 5) for key, each in seconds.items()})

@@ -32,13 +32,6 @@ class Cluster:
     through_horovod: bool = False
 
     @property
-    def backend(self) -> str:
-        """What carries one-bit rounds: "nccl", or through host memory "gloo", "horovod", "mpi"."""
-        if self.engine == "mpi" or self.through_horovod:
-            return self.engine
-        return "gloo" if self.engine == "horovod" else "nccl"
-
-    @property
     def cycle(self) -> float:
         """The seconds in which Horovod's ranks agree on an operation; 0 under other engines."""
         crossings = _HOROVOD_CROSSINGS * self.nodes
@@ -47,13 +40,14 @@ class Cluster:
     @property
     def host_message(self) -> float:
         """The seconds of a message between hosts, beside its bytes: it takes a round trip."""
-        return self.cycle * (self.backend == "horovod") + 2 * self.latency
+        return self.cycle * self.through_horovod + 2 * self.latency
 
     @property
     def round_trips(self) -> float:
         """The least seconds of a round. Horovod and MPI send its header and its phases in turn."""
         phases = 1 if self.nodes == 2 else 2
-        return self.host_message * (1 + phases if self.backend in ("horovod", "mpi") else 1)
+        is_in_turn = self.through_horovod or self.engine == "mpi"
+        return self.host_message * (1 + phases if is_in_turn else 1)
 
     @property
     def link(self) -> Link:
