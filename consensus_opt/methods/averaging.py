@@ -15,11 +15,7 @@ from torch import Tensor
 
 from consensus_opt.errors import real
 from consensus_opt.topology.graphs import Topology
-from consensus_opt.topology.mixing_matrix import (
-    Matrix,
-    MixingMatrix,
-    check_spectrum_size,
-)
+from consensus_opt.topology.mixing_matrix import Matrix, MixingMatrix, check_spectrum_size
 from consensus_opt.topology.polynomial_gossip import polynomial, polynomial_exchanges
 
 

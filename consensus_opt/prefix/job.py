@@ -33,13 +33,7 @@ from consensus_opt.prefix.guarantees.script import ScriptHooks
 from consensus_opt.prefix.guarantees.supervisor import Supervisor
 from consensus_opt.prefix.guarantees.weights import Weights
 from consensus_opt.prefix.last_step import Training
-from consensus_opt.prefix.notices import (
-    NOTICE_SECONDS,
-    Logs,
-    place,
-    say,
-    say_on_rank_0,
-)
+from consensus_opt.prefix.notices import NOTICE_SECONDS, Logs, place, say, say_on_rank_0
 from consensus_opt.prefix.options import Options
 from consensus_opt.rounds.monitoring.run_log import ADVICE
 from consensus_opt.rounds.monitoring.telemetry import Sink

@@ -24,12 +24,7 @@ from consensus_opt.methods import Method
 from consensus_opt.methods.description.calls import RECIPES, keys_of
 from consensus_opt.methods.description.reading import read
 from consensus_opt.methods.description.refusal import refusing
-from consensus_opt.methods.description.syntax import (
-    Settings,
-    is_auto,
-    settings_of,
-    snake_case,
-)
+from consensus_opt.methods.description.syntax import Settings, is_auto, settings_of, snake_case
 from consensus_opt.methods.description.writing import as_json
 from consensus_opt.patching import patched
 
