@@ -74,18 +74,12 @@ def job_of_process() -> PrefixedJob:
 
 
 @cache
-def patch_frameworks(job: PrefixedJob) -> None:
-    """Install the patches of Trainer, Accelerate and Lightning."""
-    huggingface.install(job)
-    lightning.install(job)
-
-
-@cache
 def patch_ddp(job: PrefixedJob) -> ddp.Wrappers:
-    """Install the patches that all methods need under DDP."""
+    """Install the patches that all methods need under DDP, and those of the frameworks."""
     # This comes first, so that it sees only what the other patches let through.
     script_calls.install(job.script.note_collective)
-    patch_frameworks(job)
+    huggingface.install(job)
+    lightning.install(job)
     return ddp.install(job)
 
 
