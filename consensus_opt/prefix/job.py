@@ -163,20 +163,17 @@ class PrefixedJob:
         weights: Weights | None = None,
         on_supervised: Callable[[], None] = lambda: None,
         register_load_hook: Callable[[Callable[[], None]], None] = lambda _: None,
-    ) -> Supervisor | None:
+    ) -> None:
         """Apply the options to an optimizer that a patch has created; collective.
 
         From its first local step on, a supervisor keeps the guarantees for it. That reaches all
         ranks through ``connect``, and writes the common model to ``weights``. An engine whose
         checkpoints hold all workers gives ``register_load_hook``.
-
-        Returns:
-            The supervisor, if the optimizer begins with local steps.
         """
         self.is_handled = True
         workers = optimizer.workers
         if workers.context.is_elastic:  # the guarantees need fixed ranks
-            return None
+            return
         workers.monitor.sinks = [*workers.monitor.sinks, *self.sinks(self._optimizers)]
         self._optimizers += 1
         auto = optimizer.method.auto
@@ -188,7 +185,7 @@ class PrefixedJob:
                 self.fall_back("it had done so before its checkpoint")
             if self.options.total_steps is not None:
                 optimizer.total_steps = self.options.total_steps
-            return None
+            return
         self._logs.add(workers.monitor.log)
 
         def make_supervisor() -> Supervisor:
@@ -204,7 +201,6 @@ class PrefixedJob:
         follower = Follower(self, optimizer, followed, make_supervisor)
         self.followers[optimizer] = ref(follower)
         register_load_hook(partial(follower.after_loading_workers, optimizer))
-        return supervisor
 
     def forget_optimizers(self) -> None:
         """Keep no guarantee for the optimizers so far, which will be followed anew."""

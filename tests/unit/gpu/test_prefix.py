@@ -105,8 +105,8 @@ def train_script(cluster: Cluster, method: Method, is_supervised: bool) -> Run:
 
     if is_supervised:
         job.script.install()
-        supervisor = job.follow(optimizer, partial(connect, gpu))
-        assert supervisor is not None
+        job.follow(optimizer, partial(connect, gpu))
+        assert job.followers[optimizer]().supervisor is not None
     else:
         job.training.follow(optimizer)
     steps = train(gpu, passes, [optimizer], warm_up=8, steps=STEPS)
