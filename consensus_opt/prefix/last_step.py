@@ -5,7 +5,6 @@ optimizers are still alive, because each rank collects its garbage at other time
 """
 
 import math
-from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
@@ -284,10 +283,8 @@ def _average(optimizer: ConsensusOptimizer, supervisor: Supervisor | None) -> No
         supervisor.common_model.statistics.repair()
         supervisor.common_model.forget()  # a rank that is behind may still ask for the mean
     workers.keeper.drain()
-    with ExitStack() as stack:
-        for buffer in (each for model in optimizer.models for each in model.buffers()):
-            if not buffer.is_inference():
-                stack.enter_context(_unsafe_preserve_version_counter(buffer))
+    buffers = (each for model in optimizer.models for each in model.buffers())
+    with _unsafe_preserve_version_counter(tuple(b for b in buffers if not b.is_inference())):
         ConsensusOptimizer.synchronize(optimizer)  # Horovod's subclass uses that name for gradients
     if supervisor is not None:
         supervisor.common_model.note_equal()
