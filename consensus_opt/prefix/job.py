@@ -265,8 +265,7 @@ class PrefixedJob:
         store = self.announce_rank()
         keys = [_key(rank) for rank in range(dist.get_world_size())]
         _wait_for_ranks(store, keys, have_met)
-        descriptions = [store.get(key) for key in keys]
-        return self.replica_size(descriptions)
+        return self.replica_size(store.multi_get(keys))
 
     def is_same_on_all_ranks(self, text: str) -> bool:
         """Compare a text in the store, after ``agree_on_replica_size``; collective."""
