@@ -224,13 +224,10 @@ class Wrappers:
         elif ranks > 1 and hasattr(ddp, "reducer") and not ddp._use_python_reducer:
             arguments = signature(original).bind(ddp, *args, **kwargs).arguments
             is_new = "module" in arguments  # __setstate__ has no such argument
-            self._add_hook(ddp, have_met=is_new and arguments.get("init_sync", True))
-
-    def _add_hook(self, ddp: Any, have_met: bool) -> None:
-        with suppress(RuntimeError):  # DDP's mixed_precision has registered a hook already
-            PrefixedHook(self, ddp, have_met)
-            self.constructions += 1
-            self.parameters.update(dict.fromkeys(ddp._module_parameters))
+            with suppress(RuntimeError):  # DDP's mixed_precision has registered a hook already
+                PrefixedHook(self, ddp, have_met=is_new and arguments.get("init_sync", True))
+                self.constructions += 1
+                self.parameters.update(dict.fromkeys(ddp._module_parameters))
 
     def pickle(self, original: Callable[..., Any], ddp: Any) -> Any:
         """Return a DDP's state with the script's settings, so that a copy averages gradients."""
