@@ -109,10 +109,6 @@ class Context:
         """Number of ranks that hold the same parameters as one worker, and share its messages."""
         return self.job.ranks_per_node
 
-    @cached_property
-    def is_rank_0(self) -> bool:
-        return self.job.is_rank_0
-
     def spell(self, name: str, value: object) -> str:
         """Return how the user sets an option; warnings give their advice in this form."""
         return advice(self.engine.spell(name, value), as_flag(name, value))

@@ -81,7 +81,7 @@ class Translation(Extension):
             state = state._replace(normalizes=self._linearity.normalizes())
         if _has_trust_ratio(context):
             state = state._replace(normalizes=False)
-        if self._factors is not None and context.is_rank_0 and LOG.isEnabledFor(logging.DEBUG):
+        if self._factors is not None and context.job.is_rank_0 and LOG.isEnabledFor(logging.DEBUG):
             self._log_changes(context, state, self._factors)
         return {"normalizes": state.normalizes}
 

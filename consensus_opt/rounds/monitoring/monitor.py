@@ -147,7 +147,7 @@ class Monitor:
             return
         self.publish(record, context, flight.write_back.parameters)
         is_users_limit = context.method.auto is None and not _has_default_limit(context)
-        if context.is_rank_0 and is_users_limit and state.steering.limited == _PATIENCE:
+        if context.job.is_rank_0 and is_users_limit and state.steering.limited == _PATIENCE:
             context.diagnostics.warn_once("limited", _above_target(record))
         is_due = state.rounds <= 4 or state.rounds % 32 == 0  # the check walks the whole model
         if is_due and self.checks_unaveraged:

@@ -61,7 +61,7 @@ class OwnSaves:
             return
         diagnostics = context.diagnostics
         if self._was_evaluated and not self._is_evaluating():
-            if context.is_rank_0:
+            if context.job.is_rank_0:
                 diagnostics.warn_once("own model", _WARNING)
             self.stop()
         elif diagnostics.notes:  # other notes share the header's field: try later

@@ -33,7 +33,7 @@ def observe(context: Context, state: State, plan: Plan) -> tuple[State, Tensor |
     state = state._replace(steering=writes.with_debt(state.steering, cost, is_written, ends_step))
     if is_written:
         state = state._replace(writes=state.writes._replace(is_pending=None))
-    if is_split and context.is_rank_0:
+    if is_split and context.job.is_rank_0:
         context.diagnostics.warn_once(
             "split",
             f"the ranks' references of the compression differ at step {plan.clock}, and are "
@@ -47,7 +47,7 @@ def observe(context: Context, state: State, plan: Plan) -> tuple[State, Tensor |
         state = state._replace(steering=steering)
         is_stale |= jumps or is_split
     if is_stale and state.compressors:
-        if is_written and context.is_rank_0:
+        if is_written and context.job.is_rank_0:
             context.diagnostics.count_rebuild(context.method.follows_link)
         if state.model_compressor is not None:
             x = context.participants(state.moved).x

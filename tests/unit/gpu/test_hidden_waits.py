@@ -13,7 +13,7 @@ from benchmarks.simulated_gpu.device import DEVICE
 from benchmarks.simulated_gpu.script import STEP, Script
 from consensus_opt import RoundRecord, controlled_streaming, quantized_gradients
 from consensus_opt.methods.tuning import LINK_FILL
-from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.monitoring.job import JobDescription
 from consensus_opt.rounds.step_timer import Lap, Stopwatch
 from tests.support.harness import run_ranks
 
@@ -108,7 +108,8 @@ def held_above_the_target(_: int) -> None:
     script = Script(controlled_streaming(max_bytes="link"), LINK, shapes=SHAPES)
     script.need = 2.0
     told = pytest.warns(UserWarning, match=r"within the link's budget of \d+ bytes.*longer steps")
-    with mock.patch.object(Context, "is_rank_0", True), told:  # the simulated rank is another
+    as_rank_0 = mock.patch.object(JobDescription, "is_rank_0", True)  # the simulated one is another
+    with as_rank_0, told:
         script.train(30)
 
 
