@@ -8,8 +8,7 @@ It is also the interface through which an optimizer calls either family.
 
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -246,10 +245,9 @@ class Keeper(ABC):
     def report_loss(self, loss: Any) -> None:
         """Take note of a step's loss."""
 
-    @contextmanager
-    def writing(self) -> Iterator[None]:
+    def writing(self) -> AbstractContextManager[None]:
         """Return a block in which the package changes the parameters outside of a step."""
-        yield
+        return nullcontext()
 
     def expect_averaged_gradients(self) -> None:
         """Take note that all workers have the same gradients in the next step, and rightly so."""
