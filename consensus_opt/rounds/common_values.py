@@ -49,9 +49,13 @@ class LatestMean:
 
     def __init__(self) -> None:
         self.is_wanted = False
-        self.clock = 0
-        self._dropped_reference: list[Tensor] | None = None
         self.around_round: Callable[[], AbstractContextManager[None]] = nullcontext
+        self.reset(0)
+
+    def reset(self, clock: int) -> None:
+        """Free the mean, which does not belong to the weights of this step."""
+        self.clock = clock
+        self._dropped_reference: list[Tensor] | None = None
         self._store = BufferStore()
 
     def of(self, method: Method, x: Buckets) -> Buckets | None:
@@ -89,9 +93,3 @@ class LatestMean:
         if self.is_wanted and (rows := compressor.reference(x)) is not None:
             self._dropped_reference = rows
             self.clock = clock
-
-    def reset(self, clock: int) -> None:
-        """Free the mean, which does not belong to the weights of this step."""
-        self.clock = clock
-        self._dropped_reference = None
-        self._store = BufferStore()
