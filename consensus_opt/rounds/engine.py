@@ -47,8 +47,7 @@ class Engine:
     @property
     def state(self) -> Mapping[Any, Any]:
         """The state of the optimizer, by parameter."""
-        state: Mapping[Any, Any] = getattr(self.optimizer, "state", {})
-        return state
+        return getattr(self.optimizer, "state", {})
 
     @property
     def base_optimizer(self) -> Any:
