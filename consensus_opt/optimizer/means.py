@@ -78,9 +78,7 @@ def _compare(transport: Transport, x: Buckets, number: int, squared: Tensor) -> 
     mean = torch.empty_like(values)
     yield transport.start_mean(values, mean)
     difference = mean.sub_(values)
-    start = 0
-    for tensor, begin, end in x.cuts[number]:
-        part = difference[..., start : start + end - begin]
+    parts = torch.split(difference, [view.shape[-1] for view in x.views[number]], dim=-1)
+    for (tensor, _, _), part in zip(x.cuts[number], parts, strict=True):
         norm = torch.linalg.vector_norm(part, dim=-1, dtype=torch.float64)
         squared[..., tensor] += 0.0 if tensor in x.uncounted else norm.square().cpu()
-        start += end - begin
