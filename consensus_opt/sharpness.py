@@ -167,7 +167,7 @@ def along(
     """
     with _Mean(optimizer, loss).in_place(buffers, normalize) as mean:
         found = [mean.losses((mean.directions, mean.radii * s)) for s in distances]
-        return mean.gather(torch.stack(found, dim=-1))
+        return optimizer.transport.gather(torch.stack(found, dim=-1))
 
 
 def plane(
@@ -417,9 +417,7 @@ class _Mean:
         return offset
 
     def gather(self, values: Tensor) -> Tensor:
-        """Return the values of all workers, of shape ``batch`` or ``batch + (k,)`` on each."""
-        if values.dim() > self.zeros.dim():
-            return self._transport.gather(values)
+        """Return the values of all workers, of shape ``batch`` on each."""
         return self._transport.gather(values.unsqueeze(-1))[:, 0]
 
     def _offset(self) -> Rows:
