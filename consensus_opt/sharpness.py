@@ -278,7 +278,6 @@ class _Mean:
         optimizer.mean_model.check_absent("a measure of sharpness")
         self._optimizer = optimizer
         self._loss = loss
-        self._settings: dict[str, Any] = {}
         self._transport = optimizer.connect()
         self.workers = self._transport.size
         self.zeros = torch.zeros(self._transport.batch, dtype=torch.float64)
@@ -294,6 +293,7 @@ class _Mean:
     ) -> Iterator[_Mean]:
         """Load the mean model, clear gradients, and measure the workers' offsets from it."""
         sizes = layer_sizes(self._optimizer, normalize, buffers) if normalize else None
+        self._settings = {"normalize": True} if normalize else {}
         offset = self._offset() if probe is None else []
         models = self._optimizer.models
         with ExitStack() as restored, torch.no_grad():
@@ -328,7 +328,6 @@ class _Mean:
         own = scaled(workers, list(map(torch.add, self._centre, offset, strict=True)), sizes)
         self._centre = scaled(workers, self._centre, sizes)
         self._load()
-        self._settings["normalize"] = True
         return list(map(torch.sub, own, self._centre, strict=True))
 
     def first_rise(
