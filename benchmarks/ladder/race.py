@@ -135,14 +135,14 @@ class _Race:
 
 def _in_turns(job: Job, race: _Race, training: RealTraining) -> Run:
     """Time `auto()` beside the fastest method, or the next one if it comes to rule that out."""
-    tuner = training.optimizer._choices.tuner
+    members = training.optimizer._choices.tuner._members
     step = race.mean_step(_TRIAL)
     training.set_link(_NO_LINK)
     twin = _Race(job, training.twin())
-    seconds = twin.time_rungs(tuner.rungs, step)
+    seconds = twin.time_rungs(members.rungs, step)
     running = list(seconds)[-1]
     for name in sorted(seconds, key=seconds.__getitem__):
-        rival = next((each for each in tuner.rungs if each.name == name), None)
+        rival = next((each for each in members.rungs if each.name == name), None)
         if rival is None:
             continue
         if name != running:
@@ -150,7 +150,7 @@ def _in_turns(job: Job, race: _Race, training: RealTraining) -> Run:
         running = name
         count = min(_TURNS, round(_SECONDS_OF_TURNS / _TURN / (step + seconds[name])))
         turns = [(race.take_turn(), twin.take_turn()) for _ in range(max(2, count))]
-        if any(each.name == name for each in tuner.rungs):
+        if any(each.name == name for each in members.rungs):
             break
     own, others = map(fmean, zip(*turns, strict=True))
     return {"auto": own, "rungs": {running: others}, "screened": seconds, "turns": turns}
@@ -170,7 +170,7 @@ def _race(rank: int, job: Job, namespaces: list[str]) -> Run:
         found["auto"] = race.mean_step(_AUTO_STEPS)
     if not job.fast_link:
         found |= {"start_steps": steps, "start": seconds - steps * found["auto"]}
-    rungs = training.optimizer._choices.tuner.rungs
+    rungs = training.optimizer._choices.tuner._members.rungs
     running = replace(training.optimizer.method, auto=None)
     chosen = next(each for each in rungs if each.method == running)
     found["chosen"] = chosen.name

@@ -35,6 +35,7 @@ class Members(SideBySide):
     Attributes:
         window_start: The step after which the present window has begun.
         surveyed: The number of members at the latest survey.
+        rungs: The ladder as of that survey.
         copies: The most fp32 copies of the model that a rung has added to the memory so far.
         is_recorded: Whether the records have the times of the present rung.
         announced: The latest method that the default log has named.

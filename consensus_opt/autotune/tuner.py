@@ -96,11 +96,6 @@ class Tuner:
         self._has_given_up = False
 
     @property
-    def rungs(self) -> list[Rung]:
-        """The ladder as of the latest survey."""
-        return self._members.rungs
-
-    @property
     def is_settled(self) -> bool:
         """Whether the job is past its start, and tries no rung."""
         return self._members.climb.phase is Phase.WATCH
@@ -198,7 +193,7 @@ class Tuner:
         trust = before.trust
         is_too_far = _is_too_far(keeper)
         if is_too_far:
-            present = _rung_of(keeper, self.rungs)
+            present = _rung_of(keeper, self._members.rungs)
             if present.is_loose:
                 trust = rounded(min(trust, present.gap / auto.max_gap) / 2)
             else:
