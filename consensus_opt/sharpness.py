@@ -167,7 +167,7 @@ def along(
     """
     with _Mean(optimizer, loss).in_place(buffers, normalize) as mean:
         found = [mean.losses((mean.directions, mean.radii * s)) for s in distances]
-        return mean.gather(torch.stack(found, dim=-1))
+        return optimizer.transport.gather(torch.stack(found, dim=-1))
 
 
 def plane(
@@ -278,7 +278,6 @@ class _Mean:
         optimizer.mean_model.check_absent("a measure of sharpness")
         self._optimizer = optimizer
         self._loss = loss
-        self._settings: dict[str, Any] = {}
         self._transport = optimizer.connect()
         self.workers = self._transport.size
         self.zeros = torch.zeros(self._transport.batch, dtype=torch.float64)
@@ -294,6 +293,7 @@ class _Mean:
     ) -> Iterator[_Mean]:
         """Load the mean model, clear gradients, and measure the workers' offsets from it."""
         sizes = layer_sizes(self._optimizer, normalize, buffers) if normalize else None
+        self._settings = {"normalize": True} if normalize else {}
         offset = self._offset() if probe is None else []
         models = self._optimizer.models
         with ExitStack() as restored, torch.no_grad():
@@ -328,7 +328,6 @@ class _Mean:
         own = scaled(workers, list(map(torch.add, self._centre, offset, strict=True)), sizes)
         self._centre = scaled(workers, self._centre, sizes)
         self._load()
-        self._settings["normalize"] = True
         return list(map(torch.sub, own, self._centre, strict=True))
 
     def first_rise(
@@ -417,9 +416,7 @@ class _Mean:
         return offset
 
     def gather(self, values: Tensor) -> Tensor:
-        """Return the values of all workers, of shape ``batch`` or ``batch + (k,)`` on each."""
-        if values.dim() > self.zeros.dim():
-            return self._transport.gather(values)
+        """Return the values of all workers, of shape ``batch`` on each."""
         return self._transport.gather(values.unsqueeze(-1))[:, 0]
 
     def _offset(self) -> Rows:
