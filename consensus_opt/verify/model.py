@@ -85,17 +85,14 @@ class Data:
         most = limit // (PASSES * self._ranks * odd)
         unit = odd / 2 ** (odd * most).bit_length()
         self._has_unequal_data = task.has_unequal_data
-        self._drift = 0
         scales = torch.full(self._shape, unit)
         if task.has_uneven_columns and len(self._shape) == 2:
             scales /= 2 ** (torch.arange(self._shape[1]) % 5)
             scales[1] = 0
-        if task.method.name != "controlled_streaming" and task.method.auto is None:
-            self._pool = _integers(most, device)
-        else:
-            noise = max(1, most // 8)
-            self._pool = _integers(noise, device)
-            self._drift = most - noise
+        has_controller = task.method.name == "controlled_streaming" or task.method.auto is not None
+        noise = max(1, most // 8) if has_controller else most
+        self._pool = _integers(noise, device)
+        self._drift = most - noise
         self._scales = scales.to(device)
 
     def _window(self, key: str) -> Tensor:
