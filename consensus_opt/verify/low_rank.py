@@ -59,8 +59,7 @@ def check(job: VerifyJob, train: Trainer, dtype: torch.dtype = torch.float32) ->
     """Train on unequal data; workers must keep one reference copy, and stay close. Collective."""
     shapes = [(max(_SIDE, MIN_SIDE * job.replica_size), _SIDE)] * 3 + [(1, 7)]
     task = Task(_METHOD, dtype, shapes, 16, job.replica_size, has_unequal_data=True)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with warnings.catch_warnings(record=True, action="always") as caught:
         history = train(job, task).history
     if fault := compare_histories(job, history, job.replica_size):
         return fault

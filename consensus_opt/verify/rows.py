@@ -195,8 +195,7 @@ def _with_each_rank_a_worker(check: Check, job: VerifyJob) -> str:
 
 def _compare_kernels(has_kernels: Callable[[torch.device], bool], job: VerifyJob) -> str:
     """Return the warning with which a training would fall back to the plain operations."""
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with warnings.catch_warnings(record=True, action="always") as caught:
         if has_kernels(job.device):
             return ""
     return " ".join(str(caught[-1].message).split()) if caught else "they do not work"
