@@ -8,7 +8,6 @@ import sys
 import threading
 import time
 import traceback
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -61,7 +60,7 @@ def run(job: VerifyJob, rows: Sequence[Row]) -> bool:
         f"Workers: {job.workers}, ranks in each: {job.replica_size}, device: {job.device.type}, "
         f"backend: {job.world.backend}\n"
     )
-    counts = Counter({"passed": 0, "failed": 0, "not run": 0})
+    counts = {"passed": 0, "failed": 0, "not run": 0}
     for index, row in enumerate(rows):
         state, details = _Attempt(job, row, later=rows[index + 1 :]).run()
         counts[state] += 1
