@@ -207,14 +207,13 @@ def _compare_weights(job: VerifyJob, task: Task, run: _Run, alone: Tensor) -> st
 
 
 def _beyond_lag(
-    job: VerifyJob, found: Tensor, expected: Tensor, rounded: Tensor, first_step: int
+    job: VerifyJob, found: Tensor, expected: Tensor, tolerance: Tensor, first_step: int
 ) -> str:
     """Compare the workers' mean of a layer, of which two workers change only the last bits."""
-    tolerance = rounded
     if job.workers > 2:
         updates = expected.diff(dim=0)
         is_typical = (found - expected).norm(dim=1) <= _TYPICAL_LAG * updates.norm(dim=1).max()
-        tolerance = rounded + is_typical * _LARGEST_LAG * updates.abs().max()
+        tolerance = tolerance + is_typical * _LARGEST_LAG * updates.abs().max()
     return difference(found, expected, tolerance, first_step)
 
 
