@@ -66,7 +66,10 @@ class Task:
     def gradients(self, layer: int, workers: int) -> Tensor:
         """Return each worker's mean gradient of a layer, as ``(steps, workers, *shape)``."""
         data = Data(self, layer, CPU)
-        return torch.stack([data.of_workers(workers, step) for step in range(self.steps)])
+        size = self.replica_size
+        pairs = product(range(self.steps), range(workers))
+        means = [data.of_ranks(worker * size, size, step) for step, worker in pairs]
+        return torch.stack(means).reshape(self.steps, workers, *self.shapes[layer])
 
 
 class Data:
@@ -85,17 +88,14 @@ class Data:
         most = limit // (PASSES * self._ranks * odd)
         unit = odd / 2 ** (odd * most).bit_length()
         self._has_unequal_data = task.has_unequal_data
-        self._drift = 0
         scales = torch.full(self._shape, unit)
         if task.has_uneven_columns and len(self._shape) == 2:
             scales /= 2 ** (torch.arange(self._shape[1]) % 5)
             scales[1] = 0
-        if task.method.name != "controlled_streaming" and task.method.auto is None:
-            self._pool = _integers(most, device)
-        else:
-            noise = max(1, most // 8)
-            self._pool = _integers(noise, device)
-            self._drift = most - noise
+        has_controller = task.method.name == "controlled_streaming" or task.method.auto is not None
+        noise = max(1, most // 8) if has_controller else most
+        self._pool = _integers(noise, device)
+        self._drift = most - noise
         self._scales = scales.to(device)
 
     def _window(self, key: str) -> Tensor:
@@ -114,11 +114,6 @@ class Data:
         """Return the mean of the gradients that so many consecutive ranks accumulate in a step."""
         passes = product(range(first, first + count), range(PASSES))
         return reduce(torch.add, (self.of_pass(rank, step, each) for rank, each in passes)) / count
-
-    def of_workers(self, workers: int, step: int) -> Tensor:
-        """Return each worker's mean gradient in a step, stacked."""
-        firsts = range(0, workers * self._ranks, self._ranks)
-        return torch.stack([self.of_ranks(first, self._ranks, step) for first in firsts])
 
 
 @cache
