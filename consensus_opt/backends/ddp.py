@@ -52,25 +52,19 @@ def local_gradients[Model: nn.Module](
     return model
 
 
-def between_workers(
-    model: nn.Module | None, size: ReplicaSize, timeout: float | None
-) -> HierarchicalTransport | None:
-    """Let DDP average gradients only inside each worker; collective.
+def between_workers(size: ReplicaSize, timeout: float | None) -> HierarchicalTransport | None:
+    """Make the groups in which DDP can average gradients only inside each worker; collective.
 
     Returns:
         The transport between workers of ``size`` ranks; None where each rank is one.
     """
-    found = find(model)
-    workers = None
     if size == "node":
         by_node = divide(TorchTransport(None, timeout), size, local_rank())
         if len(by_node[0]) > 1:
-            workers = WorkersOfDDP(*process_groups.of_worker(by_node, timeout), timeout)
+            return WorkersOfDDP(*process_groups.of_worker(by_node, timeout), timeout)
     elif (ranks := ranks_per_worker(size, dist.get_world_size())) > 1:
-        workers = WorkersOfDDP(*process_groups.of_replica(ranks, timeout), timeout)
-    for ddp, owner in found.items():
-        route_to_worker(ddp, owner, workers.group if workers else None)
-    return workers
+        return WorkersOfDDP(*process_groups.of_replica(ranks, timeout), timeout)
+    return None
 
 
 def route_to_worker(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> None:

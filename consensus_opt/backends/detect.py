@@ -31,15 +31,11 @@ _TRANSPORTS = {
 }
 
 
-def find_transport(
-    timeout: float | None, model: nn.Module | None = None, replica_size: ReplicaSize = None
-) -> Transport:
+def find_transport(timeout: float | None, replica_size: ReplicaSize = None) -> Transport:
     """Return a transport over the backend that runs in this process.
 
     Args:
         timeout: Seconds to wait for a peer; the job's own timeout if None.
-        model: The module; any DistributedDataParallel in it then averages gradients only
-            inside a worker.
         replica_size: Number of ranks that are one worker, or "node"; 1 if not given.
 
     Raises:
@@ -80,8 +76,7 @@ def find_transport(
         _check_unconnected(backend, launch)
         backend = backend or "MPI"
     if backend == "torch.distributed":
-        timeout = ddp.job_timeout(model) if timeout is None else timeout
-        workers = ddp.between_workers(model, replica_size, timeout) if size > 1 else None
+        workers = ddp.between_workers(replica_size, timeout) if size > 1 else None
         return workers or TorchTransport(timeout=timeout)
     if backend == "Horovod" and size > 1:
         return horovod_gloo.connect(None, timeout, replica_size)

@@ -209,7 +209,7 @@ def _connect(ddp: DDP, method: Method, replica_size: ReplicaSize) -> _Connection
         ranks = TorchTransport(group)
         all_options = gather_texts(ranks, options)
         compare_options(dict(zip(ranks.job_ranks, all_options, strict=True)))
-        workers = between_workers(None, replica_size, None)  # None if each rank is a worker
+        workers = between_workers(replica_size, None)  # None if each rank is a worker
         transport = workers or ranks
         warn_of_unordered_nccl(transport, SoloTransport(), ddp.parameters())
         log = RunLog()

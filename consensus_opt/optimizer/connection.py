@@ -98,4 +98,4 @@ class Connection:
         if own is not None:
             return own
         model = next(iter(self._workers.context.inventory.models), None)
-        return find_transport(self.timeout or timeout_of_job(model), None, self.replica_size)
+        return find_transport(self.timeout or timeout_of_job(model), self.replica_size)

@@ -56,7 +56,7 @@ type Trainer = Callable[[VerifyJob, Task], Trained]
 
 def ddp(job: VerifyJob, task: Task, calls_local_gradients: bool = False) -> Trained:
     """Train with DistributedDataParallel and a ``ConsensusOptimizer``."""
-    transport = _shared(job, "torch", lambda: find_transport(job.timeout, None, job.replica_size))
+    transport = _shared(job, "torch", lambda: find_transport(job.timeout, job.replica_size))
     model = Model(task, job)
     wrapper = in_ddp(model)
     if calls_local_gradients:

@@ -166,7 +166,7 @@ class OptimizerOfDDP(HiddenOptimizer):
         **options: Any,
     ) -> None:
         timeout = seconds(timeout or ddp.job_timeout(nn.ModuleList(each.ddp() for each in found)))
-        workers: Any = ddp.between_workers(None, replica_size, timeout)
+        workers: Any = ddp.between_workers(replica_size, timeout)
         transport: Transport = (
             HierarchicalTransport(*workers.levels()) if workers else TorchTransport(None, timeout)
         )

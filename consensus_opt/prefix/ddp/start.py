@@ -43,6 +43,6 @@ def first_gradients(ddp: Any, replica_size: ReplicaSize, is_frugal: bool) -> Buc
     exchange = Exchange.of(quantized_gradients())
     values = sum(each.numel() for each in ddp._module_parameters if each.requires_grad)
     exchange.frugal_values = FRUGAL_PASSES * values if is_frugal else 0
-    exchange.connect(between_workers(None, replica_size, None) or TorchTransport())
+    exchange.connect(between_workers(replica_size, None) or TorchTransport())
     exchange.open()
     return BucketHook(ddp, exchange)
