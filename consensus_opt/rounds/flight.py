@@ -232,7 +232,7 @@ class Flight:
         """Write the result to the parameters after the block, which may correct it."""
         parameters = self.write_back.parameters
         if self.write_back.in_background:
-            if not parameters.is_current(parameters.tensors):  # ``p.data = ...`` has moved values
+            if parameters.has_moved():  # ``p.data = ...`` has moved values
                 parameters = self.context.cut(parameters.tensors)
             parameters.load()
         self.bytes_sent -= self.context.traffic()[0]

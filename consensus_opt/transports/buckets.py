@@ -9,7 +9,6 @@ import math
 from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import accumulate, count, pairwise
-from operator import is_
 
 import torch
 from torch import Tensor
@@ -73,11 +72,8 @@ class Buckets:
         if self.rows:
             torch._foreach_copy_(self.rows, other.rows)
 
-    def is_current(self, tensors: Sequence[Tensor]) -> bool:
-        are_same = len(tensors) == len(self.tensors) and all(
-            map(is_, tensors, self.tensors, strict=True)
-        )
-        return are_same and addresses(tensors) == self._pointers
+    def has_moved(self) -> bool:
+        return addresses(self.tensors) != self._pointers
 
     def has_layout_of(self, other: Buckets) -> bool:
         """Tell whether both make the same messages of the same tensors, wherever these lie."""

@@ -110,7 +110,8 @@ def test_each_element_is_in_a_bucket_exactly_once(kinds: list[Kind], bucket_byte
     buckets.store()
     assert same(tensors, expected)
     assert [(t.data_ptr(), t.shape, t.stride()) for t in tensors] == places
-    assert buckets.is_current(tensors)
+    assert list(map(id, buckets.tensors)) == list(map(id, tensors))
+    assert not buckets.has_moved()
 
 
 def test_large_tensors_are_sent_from_where_they_lie_and_small_ones_together() -> None:
