@@ -78,12 +78,8 @@ class PointToPoint(Transport):
         pairs = zip(own.peers, buffers, strict=True)
         receives = [(peer, buffer.view(torch.uint8)) for (peer, _), buffer in pairs]
         pending = self.post([(peer, flat.view(torch.uint8)) for peer in sends], receives)
-
-        def finish() -> None:
-            mix(flat, own, buffers, out)
-            stack.close()
-
-        return Then(pending, finish)
+        stack.callback(mix, flat, own, buffers, out)  # it runs before the buffers are given back
+        return Then(pending, stack.close)
 
     def gather_neighbours(self, values: Tensor, mixing: MixingMatrix) -> Tensor:
         """Gather values of the workers from which this one receives."""
