@@ -24,7 +24,6 @@ from consensus_opt.transports import Pending, Transport
 from consensus_opt.transports.tensors import local
 
 type Named = Mapping[str, Tensor]
-type Shapes = Mapping[str, torch.Size]
 
 
 def divide(tensors: Named, most: int = 0) -> Iterator[list[str]]:
@@ -37,17 +36,15 @@ def divide(tensors: Named, most: int = 0) -> Iterator[list[str]]:
     return fill(nonempty, most_bytes=8 * most, most_values=most)
 
 
-def start_bucket(exchange: Exchange, gradients: Named, shapes: Shapes | None = None) -> Bucket:
+def start_bucket(exchange: Exchange, gradients: Named, wholes: Named | None = None) -> Bucket:
     """Copy gradients into a bucket in row-major order, and start to average it.
 
-    For a gradient that is a flat slice of a parameter, as under ZeRO, ``shapes`` has the shape of
+    For a gradient that is a flat slice of a parameter, as under ZeRO, ``wholes`` has a tensor like
     the whole parameter, from which its columns follow.
     """
-    described = []
-    for name, each in gradients.items():
-        whole = torch.empty((shapes or {}).get(name, each.shape), device="meta")
-        described.append(Gradient.of(name, whole, each.numel()))
-    bucket = Bucket([each.contiguous() for each in gradients.values()])
+    like = {name: each.contiguous() for name, each in gradients.items()}
+    described = [Gradient.of(name, (wholes or like)[name], like[name].numel()) for name in like]
+    bucket = Bucket([*like.values()])
     bucket.start([*gradients.values()], lambda flat, _: [exchange.start(flat, described)])
     return bucket
 

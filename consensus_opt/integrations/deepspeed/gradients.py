@@ -219,8 +219,8 @@ class ZeROAverager(HookedAverager):
             return
         self._finish_buckets(leave=_IN_FLIGHT - 1)
         gradients = {key: slice_of(name) for key, name in names.items()}
-        shapes = {key: self._unsharded[name].shape for key, name in names.items()}
-        bucket = start_bucket(self._exchange, gradients, shapes)
+        wholes = {key: self._unsharded[name] for key, name in names.items()}
+        bucket = start_bucket(self._exchange, gradients, wholes)
         self._in_flight.append(partial(bucket.finish, list(gradients.values())))
 
     def _finish_buckets(self, leave: int = 0) -> None:
