@@ -74,12 +74,9 @@ class BucketMessages:
             means = torch.split(self._result[0], self.layout.slices)
             self._average(self.layout.rows[self._worker], means[self._worker])
             posted = across.start_all_to_all([means[self._worker]] * self.place.workers, means)
-        return Then(posted, self._decode_alone)
-
-    def _decode_alone(self) -> None:
-        """Decode during the backward pass, if the node has one rank and so needs no all-gather."""
-        if len(self.layout.codecs) == 1:
-            self.layout.codec.decode(self._result, self.flat)
+        if len(self.layout.codecs) == 1:  # one rank needs no all-gather, and decodes in the pass
+            return Then(posted, lambda: self.layout.codec.decode(self._result, self.flat))
+        return posted
 
     def _average(self, rows: list[int], mean: Tensor) -> None:
         residual = self._residual(self.residuals.means, [rows])
