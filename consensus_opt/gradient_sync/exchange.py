@@ -160,16 +160,15 @@ class Exchange:
             bucket.simulate()
             return Done()
         stages = self._opened()
-        vote: Pending = Done()
-        if layout is not None:
-            with self._failing_together():
-                vote = self._resharding.start(layout, self._residuals, self.inside, self.across)
         send = partial(bucket.send, reduced, stages.outgoing)
         receive = partial(bucket.receive, stages.second)
         start = partial(stages.start, send, receive, flat.device)
         if self._suits_ring(flat, stages.first):
             start = partial(stages.first.start_mean, flat, flat)
+        vote: Pending = Done()
         with self._failing_together():
+            if layout is not None:
+                vote = self._resharding.start(layout, self._residuals, self.inside, self.across)
             if self.holds_buckets and not is_capturing(flat.device):
                 pending = stages.hold(start, flat.device)
             else:
