@@ -76,7 +76,6 @@ class Exchange:
         self.checker = Checker()
         self.sketch: GradientSketch | None = None
         self._captured: dict[str, Messages] = {}
-        self._stages: Stages | None = None
         self._residuals_of: str  # the key under which the residuals were made
         self._resharding = Resharding()
         self.connect(SoloTransport())
@@ -89,7 +88,7 @@ class Exchange:
 
     def connect(self, transport: Transport) -> None:
         """Use this transport from now on, without communicating."""
-        self._stages = None
+        self._stages: Stages | None = None
         *inside, across = transport.levels()
         self._transport = transport
         self.inside = inside[0] if inside else SoloTransport()
