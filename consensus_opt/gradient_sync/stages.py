@@ -98,14 +98,13 @@ class Stages:
     ) -> Pending:
         """Start ``receive(send()).wait()``, after the kernels queued on the current stream."""
         ready = torch.cuda.current_stream(device).record_event() if device.type == "cuda" else None
-        sender = self._sender
         if self.first.waits_on_device and device.type == "cuda":
-            output = sender.run(lambda: receive(send()).wait(), device, ready)
+            output = self._sender.run(lambda: receive(send()).wait(), device, ready)
             return Then(Done(), lambda: _wait_for(output.event, device))
         if not self.first.takes_threads:
             pending = send()
             return Then(Done(), lambda: receive(pending).wait())
-        sent = sender.thread.submit(sender.run, send, device, ready)
+        sent = self._sender.thread.submit(self._sender.run, send, device, ready)
         received = self._receiver.follow(sent, receive, device)
         decoded = self._decoder.follow(received, lambda pending: pending.wait(), device)
         return Then(Done(), lambda: _wait_for(decoded.result().event, device))
