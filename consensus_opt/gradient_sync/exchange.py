@@ -76,7 +76,6 @@ class Exchange:
         self.checker = Checker()
         self.sketch: GradientSketch | None = None
         self._captured: dict[str, Messages] = {}
-        self._stages: Stages | None = None
         self._residuals_of: str  # the key under which the residuals were made
         self._resharding = Resharding()
         self.connect(SoloTransport())
@@ -89,7 +88,7 @@ class Exchange:
 
     def connect(self, transport: Transport) -> None:
         """Use this transport from now on, without communicating."""
-        self._stages = None
+        self._stages: Stages | None = None
         *inside, across = transport.levels()
         self._transport = transport
         self.inside = inside[0] if inside else SoloTransport()
@@ -160,16 +159,15 @@ class Exchange:
             bucket.simulate()
             return Done()
         stages = self._opened()
-        vote: Pending = Done()
-        if layout is not None:
-            with self._failing_together():
-                vote = self._resharding.start(layout, self._residuals, self.inside, self.across)
         send = partial(bucket.send, reduced, stages.outgoing)
         receive = partial(bucket.receive, stages.second)
         start = partial(stages.start, send, receive, flat.device)
         if self._suits_ring(flat, stages.first):
             start = partial(stages.first.start_mean, flat, flat)
+        vote: Pending = Done()
         with self._failing_together():
+            if layout is not None:
+                vote = self._resharding.start(layout, self._residuals, self.inside, self.across)
             if self.holds_buckets and not is_capturing(flat.device):
                 pending = stages.hold(start, flat.device)
             else:
