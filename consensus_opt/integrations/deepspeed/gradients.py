@@ -86,7 +86,7 @@ class ZeROAverager(HookedAverager):
         if self._drives_reduction:
             reduce_rest = WeakHook(self._reduce_rest)
             self._wrap("reduce_gradients", lambda _original, **_: reduce_rest())
-        self._wrap(_EPILOGUE, WeakHook(self._around_epilogue))
+        self._wrap(_EPILOGUE, partial(_call_after, WeakHook(self._after_epilogue)))
         if self._stage < 3 and hasattr(zero, "average_tensor"):
             self._wrap("average_tensor", partial(_reduce_and_record, zero))
         self._warn_if_blocking()
@@ -159,7 +159,8 @@ class ZeROAverager(HookedAverager):
         """Reduce the gradients that are left after the pass; this replaces ``reduce_gradients``."""
         while self._unreduced:
             self._reduce_next()
-        self._zero.independent_gradient_partition_epilogue()
+        epilogue = getattr(self._zero, _EPILOGUE)
+        epilogue()
 
     def _send_reduced(self) -> None:
         """Start the next buckets of the plan, if the node has reduced all of their gradients."""
@@ -236,8 +237,7 @@ class ZeROAverager(HookedAverager):
 
     # ------------------------------------------------------------------ after the backward pass
 
-    def _around_epilogue(self, original: Callable[[], None]) -> None:
-        original()
+    def _after_epilogue(self) -> None:
         self._mark(is_averaged=False)
         self._end_repeats()
         if self._engine.is_gradient_accumulation_boundary():
@@ -364,6 +364,11 @@ def _reduce_and_record(
     if zero.overlap_comm and zero.reduction_stream is not None:
         tensor.record_stream(zero.reduction_stream)
     return original(tensor, *args, **kwargs)
+
+
+def _call_after(callback: Callable[[], None], original: Callable[[], None]) -> None:
+    original()
+    callback()
 
 
 def is_last_pass(engine: Any) -> bool:
