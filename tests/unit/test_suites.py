@@ -1,4 +1,4 @@
-"""The quick suite and the rest make up all tests, and a shared job runs what was selected."""
+"""The three suites make up all tests, and a shared job runs what was selected."""
 
 import pytest
 
@@ -22,11 +22,11 @@ def test_by_mark(job, stage): ...
 CHECKS = ["trains", "saves", "loads_2", "loads_3"]
 
 
-def test_each_entry_of_the_quick_suite_names_a_test(pytestconfig: pytest.Config) -> None:
+def test_each_entry_of_a_suite_names_a_test(pytestconfig: pytest.Config) -> None:
     """Otherwise a test that is renamed would leave the suite unnoticed."""
     has_collected_all = pytestconfig.args == ["tests"]
     collected = pytestconfig.stash[suites.COLLECTED]
-    for entry in suites.ENTRIES:
+    for entry in *suites.QUICK, *suites.EXTRA:
         assert (pytestconfig.rootpath / entry.partition("::")[0]).exists(), entry
         if has_collected_all:
             assert any(suites.matches(entry, name) for name in collected), entry
@@ -34,12 +34,13 @@ def test_each_entry_of_the_quick_suite_names_a_test(pytestconfig: pytest.Config)
 
 @pytest.mark.parametrize(
     ("suite", "expected"),
-    [("quick", {"listed"}), ("rest", {"listed_but_slow", "other", "elsewhere"})],
+    [("quick", {"listed"}), ("rest", {"other", "elsewhere"}), ("extra", {"listed_but_slow"})],
 )
 def test_each_test_is_in_one_suite(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch, suite: str, expected: set[str]
 ) -> None:
-    monkeypatch.setattr(suites, "ENTRIES", ["test_first.py::*listed"])
+    monkeypatch.setattr(suites, "QUICK", ["test_first.py::*listed"])
+    monkeypatch.setattr(suites, "EXTRA", ["test_first.py::test_listed"])
     pytester.makeini("[pytest]\nmarkers = slow")
     pytester.makepyfile(
         test_first="""
