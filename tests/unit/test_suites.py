@@ -26,7 +26,8 @@ def test_each_entry_of_a_suite_names_a_test(pytestconfig: pytest.Config) -> None
     """Otherwise a test that is renamed would leave the suite unnoticed."""
     has_collected_all = pytestconfig.args == ["tests"]
     collected = pytestconfig.stash[suites.COLLECTED]
-    for entry in *suites.QUICK, *suites.EXTRA:
+    is_quick = pytestconfig.getoption("--suite") == "quick"  # which collects only its own files
+    for entry in suites.QUICK if is_quick else (*suites.QUICK, *suites.EXTRA):
         assert (pytestconfig.rootpath / entry.partition("::")[0]).exists(), entry
         if has_collected_all:
             assert any(suites.matches(entry, name) for name in collected), entry
