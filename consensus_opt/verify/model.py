@@ -66,10 +66,7 @@ class Task:
     def gradients(self, layer: int, workers: int) -> Tensor:
         """Return each worker's mean gradient of a layer, as ``(steps, workers, *shape)``."""
         data = Data(self, layer, CPU)
-        size = self.replica_size
-        pairs = product(range(self.steps), range(workers))
-        means = [data.of_ranks(worker * size, size, step) for step, worker in pairs]
-        return torch.stack(means).reshape(self.steps, workers, *self.shapes[layer])
+        return torch.stack([data.of_workers(workers, step) for step in range(self.steps)])
 
 
 class Data:
@@ -114,6 +111,11 @@ class Data:
         """Return the mean of the gradients that so many consecutive ranks accumulate in a step."""
         passes = product(range(first, first + count), range(PASSES))
         return reduce(torch.add, (self.of_pass(rank, step, each) for rank, each in passes)) / count
+
+    def of_workers(self, workers: int, step: int) -> Tensor:
+        """Return each worker's mean gradient in a step, stacked."""
+        firsts = range(0, workers * self._ranks, self._ranks)
+        return torch.stack([self.of_ranks(first, self._ranks, step) for first in firsts])
 
 
 @cache

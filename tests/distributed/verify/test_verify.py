@@ -139,7 +139,7 @@ def test_a_workers_mean_is_exact_however_a_backend_computes_it(dtype: torch.dtyp
         task = Task(quantized_gradients(), dtype, [(100, 100)], 1, size, has_uneven_columns=True)
         data = Data(task, 0, CPU)
         terms = [data.of_pass(r, 0, k).to(dtype) for r in range(size) for k in range(PASSES)]
-        ((expected,),) = task.gradients(0, 1)
+        (expected,) = data.of_workers(1, 0)
         reciprocal = torch.tensor(1 / size, dtype=dtype)
         assert len(expected.unique()) > 50
         assert torch.equal((sum(terms) * reciprocal).float(), expected)
