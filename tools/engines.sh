@@ -94,12 +94,10 @@ check_shared_memory() {
         "(for a container: --shm-size=1g)"
 }
 
-# DeepSpeed compiles this op when it starts. A process killed meanwhile leaves a lock that every later
-# process waits for, so it is compiled here, in one process, and locks found here are stale.
+# DeepSpeed would compile this op when the first job starts, which may then run out of time.
 build_deepspeed_op() {
     say "building DeepSpeed's shared-memory op (about a minute, once)"
-    mkdir -p "$TORCH_EXTENSIONS_DIR" && find "$TORCH_EXTENSIONS_DIR" -name lock -delete &&
-        DS_ACCELERATOR=cpu python - >/dev/null <<'END'
+    DS_ACCELERATOR=cpu python - >/dev/null <<'END'
 from deepspeed.accelerator import get_accelerator
 get_accelerator().create_op_builder("ShareMemCommBuilder").load()
 END
