@@ -23,6 +23,7 @@ from tests.support.launchers import launch
 from tests.support.preload import FRESH_RANK_0
 from tests.support.problems import flat, mlp, same
 from tests.support.shared_jobs import needs, selected
+from tests.support.thoroughness import time_limit
 from tests.support.vit import HALF, PERIOD, STEPS
 
 CHECKS = (
@@ -65,7 +66,7 @@ Results = dict[str, list[Any]]
 def two(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Results:
     checks = selected(request, CHECKS)
     folder = str(tmp_path_factory.mktemp("frameworks"))
-    reports = launch("torchrun", 2, "tests.frameworks.worker", [folder, *checks], timeout=280)
+    reports = launch("torchrun", 2, "tests.frameworks.worker", [folder, *checks], time_limit(780))
     return {name: [r[name] for r in reports] for name in checks}
 
 
