@@ -13,7 +13,7 @@ from consensus_opt.verify.job import replica_size_for
 from consensus_opt.verify.model import CPU, PASSES, Data, Task
 
 PATIENT = "--timeout=150"  # on a busy machine ranks start far apart
-OTHER_LAUNCHERS = "deepspeed", "mpirun", "horovodrun"
+LAUNCHERS = "torchrun", "deepspeed", "mpirun", "horovodrun"
 HOOK = "DDP: quantized_hook"
 GOSSIP = "DDP: gossip"
 METHOD = "consensus-opt run --method: DDP"
@@ -47,11 +47,12 @@ def with_fault(fault: str, *options: str) -> str:
         pytest.param("deepspeed", 4, ["ZeRO", "DeepSpeed"], 9, 0, marks=pytest.mark.deepspeed),
         pytest.param("mpirun", 3, ["MPI", HOOK, METHOD], 7, 1, marks=pytest.mark.mpi),
         pytest.param("horovodrun-gloo", 2, ["Horovod", HOOK], 8, 2, marks=pytest.mark.horovod),
+        ("torchrun", 4, ["FSDP2: local steps"], 1, 0),
         pytest.param("deepspeed", 2, ["ZeRO: local steps"], 1, 0, marks=pytest.mark.deepspeed),
         pytest.param("mpirun", 2, ["MPI: DPPF"], 1, 0, marks=pytest.mark.mpi),
         pytest.param("horovodrun-gloo", 2, ["Horovod: DPPF"], 1, 0, marks=pytest.mark.horovod),
     ],
-    ids=["torchrun", *OTHER_LAUNCHERS, *(f"{name}-one row" for name in OTHER_LAUNCHERS)],
+    ids=[*LAUNCHERS, *(f"{name}-one row" for name in LAUNCHERS)],
 )
 def test_it_passes_under_each_launcher(
     launcher: str, ranks: int, names: list[str], passed: int, not_run: int
