@@ -40,7 +40,9 @@ def write_mean(optimizer: ConsensusOptimizer, saving: Save, mean: dict[str, Any]
 def write_optimizer(optimizer: ConsensusOptimizer, saving: Save) -> dict[str, Any]:
     """Write the optimizer's tensors that all workers have, and return the rest; collective."""
     saved = optimizer.state_dict()
-    held = model_state.of_optimizer(saved) if optimizer.workers.keeper.are_identical else {}
+    if not optimizer.workers.keeper.has_residuals:  # local steps share none, and spare the messages
+        return saved
+    held = model_state.of_optimizer(saved)
     identical = model_state.common(held, optimizer.transport)
     with raise_on_all_ranks(optimizer.transport, f"write {saving.target}"):
         if identical and saving.leads_disk:
