@@ -166,15 +166,17 @@ def a_join_in_the_middle_of_training_gets_quantized_gradients(rank: int) -> None
 
 @CHECKS.add
 def parameters_that_train_beside_the_optimizer_get_quantized_gradients(rank: int) -> None:
-    """The script updates its last layer by hand, and only from step 6 on."""
-    ddp = DDP(network())
-    optimizer = adam(ddp.module[:2])
-    with saying("falls back on quantized gradients", "parameters that no optimizer holds"):
-        for step in range(STEPS):
-            train(ddp, optimizer, steps=range(step, step + 1))
-            for each in ddp.module[3].parameters() if step >= 6 else ():
-                each.data.sub_(each.grad, alpha=0.1)
-    assert are_equal(own_weights(ddp))
+    """From step 6 on it updates a layer by hand; the second has the shape of a trained bias."""
+    for by_hand, other in (3, 1), (1, 3):
+        Prefix.restart()
+        ddp = DDP(network())
+        optimizer = adam(nn.ModuleList([ddp.module[0], ddp.module[other]]))
+        with saying("falls back on quantized gradients", "parameters that no optimizer holds"):
+            for step in range(STEPS):
+                train(ddp, optimizer, steps=range(step, step + 1))
+                for each in ddp.module[by_hand].parameters() if step >= 6 else ():
+                    each.data.sub_(each.grad, alpha=0.1)
+        assert are_equal(own_weights(ddp))
 
 
 @CHECKS.add

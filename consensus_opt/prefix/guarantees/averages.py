@@ -21,14 +21,19 @@ class MovingAverages:
 
     Args:
         trained: Its keys are the parameters that the optimizers hold.
+
+    Attributes:
+        with_gradients: The ids of other parameters that get gradients, as no average does.
     """
 
     def __init__(self, trained: Any) -> None:
+        self.with_gradients: set[int] = set()
         self._trained = trained
         self._norms: Any = WeakIdKeyDictionary()  # by module: the latest, and whether they moved
 
     def _of(self, module: nn.Module) -> dict[str, Tensor]:
         found = [pair for pair in module.named_parameters() if pair[1] not in self._trained]
+        found = [pair for pair in found if id(pair[1]) not in self.with_gradients]
         shapes = {each.shape for each in self._trained} if found else set()
         return {name: each for name, each in found if each.shape in shapes and has_mean(each)}
 

@@ -93,6 +93,7 @@ class FallBack:
         elif max(self._steps_without_pass, script.passes.compiled) >= _UNSEEN_PASSES:
             obstacle = obstacles.HIDES_PASS
         others = (each for each in script.other_modules if each not in script.trained_modules)
+        self._averages.with_gradients = set(map(id, self.unaveraged.trained))
         averages = with_averages and self._averages.checksum([*self._optimizer.models, *others])
         return Report(
             obstacle=obstacles.REPORTED.index(obstacle),
