@@ -40,7 +40,7 @@ def write_mean(optimizer: ConsensusOptimizer, saving: Save, mean: dict[str, Any]
 def write_optimizer(optimizer: ConsensusOptimizer, saving: Save) -> dict[str, Any]:
     """Write the optimizer's tensors that all workers have, and return the rest; collective."""
     saved = optimizer.state_dict()
-    if not optimizer.workers.keeper.has_residuals:  # local steps share none, and spare the messages
+    if optimizer.workers.keeper.has_local_steps:  # their states differ, so no message has to ask
         return saved
     held = model_state.of_optimizer(saved)
     identical = model_state.common(held, optimizer.transport)
