@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt.compression.checksums import checksum
+from consensus_opt.prefix.guarantees.obstacles import UnaveragedParameters
 from consensus_opt.rounds.agreement.handshake import common
 from consensus_opt.transports.tensors import has_mean, layout, local, norms
 from consensus_opt.transports.transport import Transport
@@ -21,19 +22,18 @@ class MovingAverages:
 
     Args:
         trained: Its keys are the parameters that the optimizers hold.
-
-    Attributes:
-        with_gradients: The ids of other parameters that get gradients, as no average does.
+        unaveraged: Knows the other parameters that get gradients, as no average does.
     """
 
-    def __init__(self, trained: Any) -> None:
-        self.with_gradients: set[int] = set()
+    def __init__(self, trained: Any, unaveraged: UnaveragedParameters) -> None:
         self._trained = trained
+        self._unaveraged = unaveraged
         self._norms: Any = WeakIdKeyDictionary()  # by module: the latest, and whether they moved
 
     def _of(self, module: nn.Module) -> dict[str, Tensor]:
         found = [pair for pair in module.named_parameters() if pair[1] not in self._trained]
-        found = [pair for pair in found if id(pair[1]) not in self.with_gradients]
+        with_gradients = set(map(id, self._unaveraged.trained))
+        found = [pair for pair in found if id(pair[1]) not in with_gradients]
         shapes = {each.shape for each in self._trained} if found else set()
         return {name: each for name, each in found if each.shape in shapes and has_mean(each)}
 

@@ -52,7 +52,7 @@ class FallBack:
         self._common_model = common_model
         self._ranks = ranks = _ranks_of_worker(workers)
         self.update = obstacles.UpdateWatch(workers.engine, script.collectives, ranks)
-        self._averages = MovingAverages(script.trained)
+        self._averages = MovingAverages(script.trained, self.unaveraged)
         self._hook: RemovableHandle | None = None
         self._stepped: dict[Optimizer, None] = {}  # the optimizers that this hook has seen
         self._known_trained = 0
@@ -66,7 +66,7 @@ class FallBack:
         if self._known_trained != len(trained):
             self._known_trained = len(trained)
             candidates = [p for p in self._averaged_parameters() if p not in trained]
-            self.unaveraged = obstacles.UnaveragedParameters(candidates)
+            self.unaveraged.watch(candidates)
 
     def _averaged_parameters(self) -> list[Tensor]:
         """Return the other parameters that the plain library would keep equal on all ranks."""
@@ -93,7 +93,6 @@ class FallBack:
         elif max(self._steps_without_pass, script.passes.compiled) >= _UNSEEN_PASSES:
             obstacle = obstacles.HIDES_PASS
         others = (each for each in script.other_modules if each not in script.trained_modules)
-        self._averages.with_gradients = set(map(id, self.unaveraged.trained))
         averages = with_averages and self._averages.checksum([*self._optimizer.models, *others])
         return Report(
             obstacle=obstacles.REPORTED.index(obstacle),

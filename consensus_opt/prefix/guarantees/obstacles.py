@@ -134,6 +134,10 @@ class UnaveragedParameters:
     """
 
     def __init__(self, candidates: Iterable[Tensor] = ()) -> None:
+        self.watch(candidates)
+
+    def watch(self, candidates: Iterable[Tensor]) -> None:
+        """Begin anew with these parameters."""
         self._candidates = list(candidates)
         self.trained: list[Tensor] = []
         self._norms: Tensor | None = None
