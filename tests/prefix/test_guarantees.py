@@ -180,6 +180,20 @@ def parameters_that_train_beside_the_optimizer_get_quantized_gradients(rank: int
 
 
 @CHECKS.add
+def a_layer_that_trains_by_hand_is_repaired_after_a_fall_back_for_another_reason(rank: int) -> None:
+    ddp = DDP(network())
+    optimizer = adam(ddp.module[:2])
+    with saying("falls back on quantized gradients", "writes other values to the weights"):
+        for step in range(STEPS):
+            train(ddp, optimizer, steps=range(step, step + 1))
+            for each in ddp.module[3].parameters() if step >= 8 else ():
+                each.data.sub_(each.grad, alpha=0.1)
+            if step == 6:
+                ddp.module[0].bias.data.add_(0.01 * rank)
+    assert are_equal(own_weights(ddp))
+
+
+@CHECKS.add
 def owners_that_broadcast_after_the_step_get_quantized_gradients(rank: int) -> None:
     reasons = {True: "holds other parameters", False: "update communicates"}
     for holds_own_share, reason in reasons.items():

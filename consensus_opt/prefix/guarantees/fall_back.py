@@ -19,6 +19,7 @@ from consensus_opt.prefix.guarantees.common_model import CommonModel
 from consensus_opt.prefix.guarantees.script import ScriptHooks
 from consensus_opt.prefix.options import Options
 from consensus_opt.rounds.engine import Engine
+from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.tensors import without_autocast
 
 _UNSEEN_PASSES = 3
@@ -134,9 +135,13 @@ class FallBack:
             workers.keeper.are_identical = True  # a rank's share of the state has no mean
         self._optimizer.set_method(self._job.options.method)
         context = workers.context_for(self._optimizer.inner)
+        levels = context.transport.levels()
+        may_train_others = bool(self.unaveraged.trained)
         with context.guard.hold():
-            average_differing(context, self._averages.moved(context.transport.levels()))
-        if self.reason == obstacles.UNAVERAGED:
+            average_differing(context, self._averages.moved(levels))
+            for level in *levels, context.shards:
+                may_train_others = bool(gather_numbers(level, [may_train_others]).any())
+        if may_train_others and self.reason != obstacles.JOINS:  # there a rank may not step again
             self._hook = register_optimizer_step_post_hook(self._note_optimizer)
         self.reason = ""
         self._common_model.note_equal()
