@@ -183,7 +183,7 @@ class Accelerator(accelerate.Accelerator):
             self.consensus_job = self.consensus_job or JobOfClass(None, {})  # for a further plugin
             optimizer.__class__ = _PreparedEngine
             optimizer._engine = self._models[-1]
-            self.consensus_job.adopt_engine(optimizer._engine, optimizer.consensus)
+            self.consensus_job.adopt_engine(optimizer._engine)
             for each in prepared:
                 self._expect_steps(optimizer.consensus, each)
         return prepared

@@ -3,13 +3,16 @@
 Identical workers need none. So the supervisor is made only when the job takes local steps.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 import torch
 
+from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
+from consensus_opt.patching import wrap
 from consensus_opt.prefix.guarantees.fall_back import Job
 from consensus_opt.prefix.guarantees.supervisor import Supervisor
 from consensus_opt.prefix.last_step import Followed
@@ -69,6 +72,36 @@ class Follower:
         """Follow a checkpoint, which may have brought local steps with it; collective."""
         if (supervisor := self._supervisor_for(optimizer)) is not None:
             supervisor.after_loading_workers()
+
+    def follow_calls(self, optimizer: ConsensusOptimizer) -> None:
+        """Keep the common model right when the script asks for the mean, or for another method."""
+        wrap(optimizer.mean_model, "around", self._without_common_model)
+        wrap(optimizer, "set_method", partial(self._set_method, optimizer))
+
+    def _set_method(self, optimizer: ConsensusOptimizer, original: Any, method: Method) -> None:
+        keeper = optimizer.workers.keeper
+        with self._job.script.own_weights():
+            original(method)
+            self.after_choice(optimizer, keeper)
+        self._job.resume_watch(optimizer.models)
+
+    @contextmanager
+    def _without_common_model(self, around: Any, is_permanent: bool) -> Iterator[None]:
+        """Surround the optimizer's own mean model, which must not be taken for a script's write."""
+        supervisor = self.supervisor
+        if supervisor is None or not supervisor.common_model.is_available:
+            with around(is_permanent):
+                yield
+            return
+        self._job.script.hide()
+        supervisor.common_model.forget()
+        with around(is_permanent):
+            yield
+        if is_permanent:
+            supervisor.common_model.note_equal()
+        else:
+            supervisor.common_model.renew(supervisor.optimizer.workers, supervisor.steps_taken)
+        self._job.resume_watch(supervisor.optimizer.models)
 
     def _supervisor_for(self, optimizer: ConsensusOptimizer) -> Supervisor | None:
         """Return the supervisor, and make it if local steps have just begun; collective."""

@@ -11,7 +11,7 @@ import threading
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from typing import Any
 from weakref import ref
 
@@ -25,7 +25,8 @@ from consensus_opt.optimizer import ConsensusOptimizer, state_dicts
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.optimizer.grad_scaler import SCALER_ATTRIBUTES, forget
 from consensus_opt.patching import instances, patched, wrap
-from consensus_opt.prefix.distributed_checkpoint import ask_for_clock
+from consensus_opt.prefix import distributed_checkpoint
+from consensus_opt.prefix.guarantees.norms import NORMS
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.rounds.engine import Engine
 
@@ -187,7 +188,7 @@ class Steps:
         if Connection.is_in_use or not self.adopters:
             return None
         if not Engine(optimizer).begin_step():  # torch.distributed.checkpoint prepares to load
-            ask_for_clock(optimizer)
+            distributed_checkpoint.ask_for_clock(optimizer)
             return None
         for adopt in self.adopters:
             with self._job.script.own_weights():
@@ -201,6 +202,15 @@ class Steps:
 
 
 STEPS = Steps()
+
+
+@cache
+def patch_for_local_steps(job: PrefixedJob) -> None:
+    """Install the patches that hidden optimizers and the guarantees need."""
+    job.script.install()
+    NORMS.install()
+    distributed_checkpoint.install()
+    STEPS.install(job)
 
 
 def _stepping(optimizer: Any) -> Any:

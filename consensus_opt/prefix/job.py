@@ -35,7 +35,6 @@ from consensus_opt.prefix.guarantees.weights import Weights
 from consensus_opt.prefix.last_step import Training
 from consensus_opt.prefix.notices import NOTICE_SECONDS, Logs, place, say, say_on_rank_0
 from consensus_opt.prefix.options import Options
-from consensus_opt.rounds.monitoring.run_log import ADVICE
 from consensus_opt.rounds.monitoring.telemetry import Sink
 
 LACKS_COMMAND = (
@@ -174,8 +173,7 @@ class PrefixedJob:
         workers = optimizer.workers
         if workers.context.is_elastic:  # the guarantees need fixed ranks
             return
-        workers.monitor.sinks = [*workers.monitor.sinks, *self.sinks(self._optimizers)]
-        self._optimizers += 1
+        self.add_sinks(optimizer)
         auto = optimizer.method.auto
         if not (optimizer.method.follows_link or (auto and not auto.link)):  # these time the link
             parameters = workers.engine.parameters()
@@ -200,6 +198,8 @@ class PrefixedJob:
             self.training.supervise(followed, supervisor)
         follower = Follower(self, optimizer, followed, make_supervisor)
         self.followers[optimizer] = ref(follower)
+        if self.training.is_edited:
+            follower.follow_calls(optimizer)
         register_load_hook(partial(follower.after_loading_workers, optimizer))
 
     def forget_optimizers(self) -> None:
@@ -212,17 +212,11 @@ class PrefixedJob:
         self._optimizers = 0
         self._logs.begin_training()
 
-    def follow_block(self, optimizer: ConsensusOptimizer) -> None:
-        """Apply ``--records`` and ``--total-steps``, if given, to the optimizer of a block."""
+    def add_sinks(self, optimizer: ConsensusOptimizer) -> None:
+        """Apply ``--records``, if it is given, to a further optimizer."""
         monitor = optimizer.workers.monitor
         monitor.sinks = [*monitor.sinks, *self.sinks(self._optimizers)]
         self._optimizers += 1
-        if self.options.total_steps is None:  # the block's own "total_steps" averages nothing
-            monitor.log.mean_advice = f"add --total-steps to consensus-opt run, or {ADVICE}"
-            return
-        optimizer.total_steps = self.options.total_steps
-        if optimizer.workers.has_rounds or optimizer.method.auto is not None:
-            self.training.follow(optimizer)
 
     def sinks(self, number: int = 0) -> list[Sink]:
         """Return what writes this rank's records; each further optimizer has a numbered file."""

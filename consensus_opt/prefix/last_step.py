@@ -94,7 +94,7 @@ class Followed:
 class Training:
     """The optimizers that take local steps in this process, and the length of their training.
 
-    A script that ``is_edited`` for one of our classes can ask for the mean model itself.
+    A script that ``is_edited`` for our classes or DeepSpeed's block can ask for the mean itself.
 
     Attributes:
         own_lengths: The ``total_steps`` of each optimizer that the script or a block has made.
@@ -103,7 +103,7 @@ class Training:
     def __init__(self, total_steps: int | None, is_edited: bool = False) -> None:
         self.total_steps = total_steps
         self.own_lengths: Any = WeakIdKeyDictionary()
-        self._is_edited = is_edited
+        self.is_edited = is_edited
         self._length: _Length | None = None
         self._loop = 0
         self._running: list[_Progress] = []
@@ -139,7 +139,7 @@ class Training:
         monitor = optimizer.workers.monitor
         monitor.saves.stop()
         optimizer.workers.context.diagnostics.watch(None)  # the first step may be the same on all
-        if not (self._is_edited and optimizer.method.topology is not None):
+        if not (self.is_edited and optimizer.method.topology is not None):
             monitor.log.saved_model = followed.progress.saved_model
             monitor.log.missing_mean = followed.progress.final_warning
         hook = optimizer.register_step_pre_hook(partial(self._before_step, followed))
@@ -203,7 +203,7 @@ class Training:
         if self._length is not None:
             in_earlier_loops = max(0, optimizer.clock - self._length.done)
             return in_earlier_loops + self._length.total
-        if self._is_edited:
+        if self.is_edited:
             return None
         scheduled = optimizer.workers.monitor.expected_steps  # by DeepSpeed's scheduler
         method = optimizer.method
@@ -262,7 +262,7 @@ class Training:
             _average(optimizer, supervisor)
             progress.needs_average = False
         elif progress.clock > last_step:
-            option = '"total_steps"' if self._is_edited else "--total-steps"
+            option = '"total_steps"' if self.is_edited else "--total-steps"
             say_on_rank_0(_GOES_ON.format(last_step, option))
 
 

@@ -18,12 +18,11 @@ from consensus_opt.advice import UNDER_PREFIX
 from consensus_opt.elastic.node import refuse
 from consensus_opt.elastic.store import STORE
 from consensus_opt.optimizer.connection import Connection
-from consensus_opt.prefix import ddp, deepspeed, distributed_checkpoint, fsdp, horovod, script_calls
+from consensus_opt.prefix import ddp, deepspeed, fsdp, horovod, script_calls
 from consensus_opt.prefix.ddp.optimizer import adopt
 from consensus_opt.prefix.deepspeed import env_file
 from consensus_opt.prefix.frameworks import huggingface, lightning
-from consensus_opt.prefix.guarantees.norms import NORMS
-from consensus_opt.prefix.hidden_optimizer import STEPS, Adopter
+from consensus_opt.prefix.hidden_optimizer import STEPS, Adopter, patch_for_local_steps
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.notices import place
 from consensus_opt.prefix.options import Options
@@ -81,15 +80,6 @@ def patch_ddp(job: PrefixedJob) -> ddp.Wrappers:
     huggingface.install(job)
     lightning.install(job)
     return ddp.install(job)
-
-
-@cache
-def patch_for_local_steps(job: PrefixedJob) -> None:
-    """Install the patches that hidden optimizers and the guarantees need."""
-    job.script.install()
-    NORMS.install()
-    distributed_checkpoint.install()
-    STEPS.install(job)
 
 
 @cache

@@ -4,13 +4,10 @@ Under DDP and DeepSpeed each has a job of its own, so that whatever else the pro
 it is. Its optimizers are adopted ahead of their first step, because the script may call them.
 """
 
-from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
-from dataclasses import replace
-from functools import partial
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from numbers import Integral
 from typing import Any
-from weakref import ref
 
 import torch.distributed as dist
 
@@ -19,11 +16,11 @@ from consensus_opt.methods import Method
 from consensus_opt.methods.description.calls import as_call
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.connection import Connection
-from consensus_opt.patching import patched, wrap
+from consensus_opt.patching import patched
 from consensus_opt.prefix import patches
 from consensus_opt.prefix.ddp import holding
 from consensus_opt.prefix.ddp.optimizer import OptimizerOfDDP
-from consensus_opt.prefix.hidden_optimizer import STEPS, HiddenOptimizer
+from consensus_opt.prefix.hidden_optimizer import STEPS, HiddenOptimizer, patch_for_local_steps
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.models import find_model
 from consensus_opt.prefix.options import Options
@@ -72,7 +69,7 @@ class JobOfClass(PrefixedJob):
         further = {name: value for name, value in consensus.items() if name != "replica_size"}
         self._arguments: dict[str, Any] = {"broadcast": Broadcast.DEFAULT} | further
         self._wrappers = patches.patch_ddp(process)
-        patches.patch_for_local_steps(process)
+        patch_for_local_steps(process)
 
     def making_ddp(self) -> AbstractContextManager[None]:
         """Return a block in which DDP's constructor obeys ``"broadcast": False``."""
@@ -98,28 +95,11 @@ class JobOfClass(PrefixedJob):
         if is_wrapped:
             self.training.own_lengths[optimizer] = optimizer.total_steps
             self.follow(optimizer)
-        adopted = optimizer if is_wrapped else self._hide(optimizer, size)
-        self._follow_calls(adopted)
-        return adopted
+        return optimizer if is_wrapped else self._hide(optimizer, size)
 
-    def adopt_engine(self, engine: Any, optimizer: ConsensusOptimizer) -> None:
+    def adopt_engine(self, engine: Any) -> None:
         """Follow an engine of DeepSpeed that has got its method from a block; collective."""
-        self._of_process.yield_to_block()
-        Connection.is_in_use = False
-        of_command = self._of_process.options
-        self.options = replace(self.options, records=of_command.records)
-        self.training.total_steps = of_command.total_steps
-        if optimizer.workers.monitor.expected_steps is None:  # a scheduler's length is only a hint
-            self.training.own_lengths[optimizer] = optimizer.total_steps
-        engines.follow(self, engine)
-        self._follow_calls(optimizer)
-
-    def _follow_calls(self, optimizer: ConsensusOptimizer) -> None:
-        """Keep the common model right when the script asks for the mean, or for another method."""
-        if optimizer in self.followers:
-            around = partial(self._without_common_model, ref(optimizer))
-            wrap(optimizer.mean_model, "around", around)
-            wrap(optimizer, "set_method", partial(self._set_method, optimizer))
+        engines.follow_block(self._of_process, self, engine)
 
     def _hide(self, optimizer: Any, size: int | None) -> HiddenOptimizer:
         method: Any = self._method
@@ -141,30 +121,3 @@ class JobOfClass(PrefixedJob):
         for optimizer in list(self.followers):
             if (last_step := self.training.last_step(optimizer)) is not None:
                 optimizer.total_steps = last_step
-
-    def _set_method(self, optimizer: ConsensusOptimizer, original: Any, method: Method) -> None:
-        keeper = optimizer.workers.keeper
-        with self.script.own_weights():
-            original(method)
-            self.followers[optimizer]().after_choice(optimizer, keeper)
-        self.resume_watch(optimizer.models)
-
-    @contextmanager
-    def _without_common_model(
-        self, optimizer: Any, around: Any, is_permanent: bool
-    ) -> Iterator[None]:
-        """Surround the optimizer's own mean model, which must not be taken for a script's write."""
-        supervisor = self.followers[optimizer()]().supervisor
-        if supervisor is None or not supervisor.common_model.is_available:
-            with around(is_permanent):
-                yield
-            return
-        self.script.hide()
-        supervisor.common_model.forget()
-        with around(is_permanent):
-            yield
-        if is_permanent:
-            supervisor.common_model.note_equal()
-        else:
-            supervisor.common_model.renew(optimizer().workers, supervisor.steps_taken)
-        self.resume_watch(optimizer().models)

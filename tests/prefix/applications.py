@@ -302,12 +302,20 @@ def deepspeed() -> None:
     case("DDP beside an engine", rank)
     ddp = nn.parallel.DistributedDataParallel(network())
     train(ddp, torch.optim.SGD(ddp.parameters()), rank)
-    block = {"consensus": {"method": "dppf", "period": 2, "total_steps": 3}}
+    block = {"consensus": {"method": "dppf", "period": 2, "total_steps": 30}}
     engine = start("block", config=config | block)
     from consensus_opt.integrations.deepspeed import consensus_of  # the cases above need no import
 
     assert not are_identical(engine)
-    consensus_of(engine).log_summary()  # now, before a later case forms a mean model
+    own, exported = weights(engine), engine.module.state_dict()["0.bias"].tolist()
+    dist.all_gather_object(exports := [None, None], exported)
+    assert exports[0] == exports[1]
+    with consensus_of(engine).averaged():
+        assert are_identical(engine)
+    loss = loss_of(engine, rank, 3)  # a training pass has the worker's weights again
+    assert weights(engine) == own
+    engine.backward(loss)
+    engine.step()
 
     case("Accelerate", rank)
     assert are_identical(with_accelerate(config, rank))

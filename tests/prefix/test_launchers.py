@@ -122,9 +122,8 @@ def test_deepspeed_takes_it_to_another_node(
     assert said["disabled"].endswith('because the block says "enabled": false.')
     for name in "dict", "path", "DDP beside an engine", "Accelerate", "Trainer":
         assert said[name].startswith(f"{START} (backend gloo) with quantized_gradients.")
-    assert re.search(r"exports on rank 0 is worker 0's.*\n.* with dppf", said["block"])
-    assert "add --total-steps 3 to consensus-opt run" in said["block"]
-    assert re.search("never formed.* add --total-steps .*consensus_of", said["block"])
+    assert re.search(r"with dppf.* Step 30 averages the workers\.", said["block"])
+    assert "worker 0's" not in said["block"]
     assert re.search(r"with controlled_streaming.* Step 4 averages", said["Trainer with a block"])
     assert not names_the_package(tmp_path / "trainer" / "checkpoint-4" / "training_args.bin")
 

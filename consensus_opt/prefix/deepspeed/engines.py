@@ -1,6 +1,8 @@
 """Creates a script's engine with a ``"consensus"`` block, unless its configuration has one."""
 
 from collections.abc import Callable
+from dataclasses import replace
+from functools import cache
 from typing import Any
 
 import torch.distributed as dist
@@ -11,18 +13,12 @@ from consensus_opt.integrations.deepspeed import config as configuration
 from consensus_opt.integrations.deepspeed import consensus_of, start
 from consensus_opt.integrations.deepspeed.library import check_version, init_distributed
 from consensus_opt.methods import Method
+from consensus_opt.optimizer.connection import Connection
 from consensus_opt.prefix.deepspeed.memory import choose_workers
 from consensus_opt.prefix.deepspeed.norm import EngineNorm
 from consensus_opt.prefix.deepspeed.weights import register_load_hook, supervise_engine, weights_of
+from consensus_opt.prefix.hidden_optimizer import patch_for_local_steps
 from consensus_opt.prefix.job import PrefixedJob
-from consensus_opt.prefix.notices import say_on_rank_0
-
-_SAVES_OWN = (
-    "The workers' models differ, and what the application evaluates or exports on rank 0 is worker "
-    "0's. To export their mean, add --total-steps {} to consensus-opt run, so that the last step "
-    "averages them. DeepSpeed's checkpoints hold all workers, and "
-    "consensus_opt.integrations.deepspeed.mean_state_dict(folder) also returns their mean."
-)
 
 
 def initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
@@ -38,8 +34,9 @@ def initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[], 
     init_distributed(arguments)
     replica_size = job.agree_on_replica_size(have_met=False)
     if has_block:
-        job.yield_to_block()
-        return _start_with_scripts_block(job, arguments)
+        result = start(arguments)
+        follow_block(job, _job_of_blocks(job), result[0])
+        return result
     if dist.get_world_size() == 1:
         return plain()
     size = ranks_per_worker(replica_size, dist.get_world_size())
@@ -56,11 +53,11 @@ def initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[], 
         result = start(arguments | {"config": config}, _is_scripts_own=False)
     log = consensus_of(result[0]).workers.monitor.log
     log.start_note = f"{workers.note} {log.start_note}".strip()
-    follow(job, result[0])
+    _follow(job, result[0])
     return result
 
 
-def follow(job: PrefixedJob, engine: Any) -> None:
+def _follow(job: PrefixedJob, engine: Any) -> None:
     """Keep the job's guarantees for an engine that has a method; collective."""
     optimizer = consensus_of(engine)
     if job.options.has_local_steps:
@@ -73,14 +70,23 @@ def follow(job: PrefixedJob, engine: Any) -> None:
     )
 
 
-def _start_with_scripts_block(job: PrefixedJob, arguments: dict[str, Any]) -> Any:
-    """Create the engine. If its workers will differ, say which model the application exports."""
-    result = start(arguments)
-    optimizer = consensus_of(result[0])
-    if job.options.total_steps is None and optimizer.workers.has_rounds:
-        say_on_rank_0(_SAVES_OWN.format(optimizer.total_steps or "N"))
-    job.follow_block(optimizer)
-    return result
+def follow_block(process: PrefixedJob, job: PrefixedJob, engine: Any) -> None:
+    """Let a job beside that of the process follow an engine with the user's block; collective."""
+    optimizer = consensus_of(engine)
+    process.yield_to_block()
+    process.add_sinks(optimizer)
+    Connection.is_in_use = False  # the prefix need not yield to an optimizer that it follows
+    job.training.total_steps = process.options.total_steps
+    if optimizer.workers.monitor.expected_steps is None:  # a scheduler's length is only a hint
+        job.training.own_lengths[optimizer] = optimizer.total_steps
+    _follow(job, engine)
+
+
+@cache
+def _job_of_blocks(process: PrefixedJob) -> PrefixedJob:
+    """Return the job of the engines that the script itself makes with a block."""
+    patch_for_local_steps(process)
+    return PrefixedJob(replace(process.options, records=None, may_change=True), process.script)
 
 
 def _check(arguments: dict[str, Any], config: dict[str, Any], method: Method) -> None:

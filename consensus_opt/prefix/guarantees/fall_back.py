@@ -34,6 +34,7 @@ class Job(Protocol):
     training: Any
 
     def fall_back(self, reason: str) -> None: ...
+    def resume_watch(self, models: Any) -> None: ...
 
 
 class FallBack:

@@ -98,7 +98,6 @@ class RunLog:
         self._difference: Difference | None = None  # the first one
         self.missing_mean: Callable[[], str] | None = None
         self.saved_model: Callable[[], str] = str
-        self.mean_advice = ADVICE  # how the user gets the mean model
         # Bytes.
         self.bytes_sent = 0
         self.fetched_bytes = 0  # of the other workers' weights, for their mean
@@ -428,7 +427,7 @@ class RunLog:
             self._print(
                 logging.WARNING,
                 "the mean model was never formed, so what this run evaluated or saved is one "
-                f"worker's model; {self.mean_advice}",
+                f"worker's model; {ADVICE}",
             )
 
     def _print(self, level: int, text: str) -> None:
