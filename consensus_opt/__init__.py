@@ -7,7 +7,12 @@ workers stay identical, and send gradients in 2, 4 or 8 bits. Under ``controlled
 
 from consensus_opt import sharpness
 from consensus_opt.errors import EndOfDataError, NotFiniteError, PeerError, RankMismatchError
-from consensus_opt.gradient_sync.hook import QuantizedState, quantized_hook
+from consensus_opt.gradient_sync.hook import (
+    LowRankState,
+    QuantizedState,
+    low_rank_hook,
+    quantized_hook,
+)
 from consensus_opt.integrations import autopatch  # noqa: F401
 from consensus_opt.methods.averaging import AllReduce, FlatMean, Gossip, Leader, MovingCentre
 from consensus_opt.methods.consensus_distance import Sketch
@@ -26,6 +31,7 @@ from consensus_opt.methods.recipes import (
     easgd,
     gossip_sgd,
     local_sgd,
+    low_rank_gradients,
     lsgd,
     mgrawa,
     post_local,
@@ -60,6 +66,7 @@ __all__ = [
     "JsonLines",
     "KeepBelow",
     "Leader",
+    "LowRankState",
     "Method",
     "MixingMatrix",
     "MovingCentre",
@@ -88,6 +95,8 @@ __all__ = [
     "easgd",
     "gossip_sgd",
     "local_sgd",
+    "low_rank_gradients",
+    "low_rank_hook",
     "lsgd",
     "mgrawa",
     "post_local",

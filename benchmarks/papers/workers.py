@@ -12,7 +12,7 @@ from benchmarks.common.unscaled import without_column_scales
 from consensus_opt import Method, StackedTransport, local_sgd
 from consensus_opt.compression.gradients.codec import row_bytes
 from consensus_opt.compression.gradients.columns import Run
-from consensus_opt.gradient_sync.exchange import Exchange
+from consensus_opt.gradient_sync.exchanges import exchange_for
 from consensus_opt.gradient_sync.layout import Gradient
 from consensus_opt.optimizer.mean_model.batch_norm import batch_norms
 
@@ -77,7 +77,7 @@ class Quantized(DataParallel):
         super().__init__(model, ranks, optimizer)
         self._ranks = ranks
         self._bucket = [Gradient.of(name, p) for name, p in model.named_parameters()]
-        self._exchange = Exchange.of(method)
+        self._exchange = exchange_for(method)
         self._exchange.connect(StackedTransport(ranks))
 
     def gradients(self, rows: Tensor, x: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:

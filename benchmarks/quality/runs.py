@@ -19,7 +19,7 @@ from benchmarks.quality.ablations import ABLATIONS
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import Single, Stacked, Training, fit, score
 from consensus_opt import ConsensusOptimizer, Method, NotFiniteError, RoundRecord, StackedTransport
-from consensus_opt.gradient_sync.exchange import Exchange
+from consensus_opt.gradient_sync.exchanges import exchange_for
 from consensus_opt.optimizer.choices import Choices
 from consensus_opt.patching import patched
 
@@ -86,7 +86,7 @@ def _as_ddp(training: Training, n: int, seed: int) -> Run:
 def _quantized(training: Training, n: int, method: Method, seed: int) -> Run:
     """The exchange comes before clipping, as in a real backward pass."""
     workers = Stacked(training, training.model(), n)
-    exchange = Exchange.of(method)
+    exchange = exchange_for(method)
     exchange.connect(StackedTransport(n))
     workers.exchange = exchange
     list(fit(workers, workers.optimizers(), training.batches(seed, n)))

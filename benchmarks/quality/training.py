@@ -3,6 +3,7 @@
 import math
 import re
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
 import torch
@@ -165,14 +166,16 @@ class Stacked(Single):
         for each in parameters:
             each.grad = None
         compute = self._in_turn if self.training.in_turn else self._at_once
-        gradients = compute(x.unflatten(0, (self.n, -1)), y.unflatten(0, (self.n, -1)))
+        with self.exchange.look_ahead() if self.exchange else nullcontext():
+            gradients = compute(x.unflatten(0, (self.n, -1)), y.unflatten(0, (self.n, -1)))
         rows = [each.view(self.n, -1) for each in gradients]
         for each in rows if self.as_ddp else ():
             each[:] = each.mean(0)
         if self.exchange:
             bucket = torch.cat(rows, 1)
             layout = [Gradient.of(name, p[0]) for name, p in self.parameters.items()]
-            self.exchange.start(bucket, layout).wait()
+            self.exchange.start(bucket, layout, parameters).wait()
+            self.exchange.end_pass()
             torch._foreach_copy_(rows, bucket.split([each.size for each in layout], 1))
         if self.training.clip:
             clipped = [each.mean(0, True) for each in rows] if self.is_averaged_later() else rows

@@ -19,6 +19,7 @@ from consensus_opt.backends.gradients.buckets import Bucket, fill
 from consensus_opt.gradient_sync.comparison import Comparison
 from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.layout import BUCKET_VALUES, Gradient, bucket_values
+from consensus_opt.gradient_sync.storage import InMemoryOrder
 from consensus_opt.patching import WeakHook
 from consensus_opt.transports import Pending, Transport
 from consensus_opt.transports.tensors import local
@@ -36,25 +37,34 @@ def divide(tensors: Named, most: int = 0) -> Iterator[list[str]]:
     return fill(nonempty, most_bytes=8 * most, most_values=most)
 
 
-def start_bucket(exchange: Exchange, gradients: Named, wholes: Named | None = None) -> Bucket:
+def start_bucket(
+    exchange: Exchange,
+    gradients: Named,
+    wholes: Named | None = None,
+    parameters: Sequence[Any] = (),
+) -> Bucket:
     """Copy gradients into a bucket in row-major order, and start to average it.
 
     For a gradient that is a flat slice of a parameter, as under ZeRO, ``wholes`` has a tensor like
-    the whole parameter, from which its columns follow.
+    the whole parameter, from which its columns follow. ``parameters`` is as for the exchange.
     """
     like = {name: each.contiguous() for name, each in gradients.items()}
     described = [Gradient.of(name, (wholes or like)[name], like[name].numel()) for name in like]
     bucket = Bucket([*like.values()])
-    bucket.start([*gradients.values()], lambda flat, _: [exchange.start(flat, described)])
+    bucket.start(
+        [*gradients.values()], lambda flat, _: [exchange.start(flat, described, parameters)]
+    )
     return bucket
 
 
 def reduction_of(exchange: Exchange) -> Reduction:
     """Return what lets a ``GradientAverager`` send its buckets through an exchange."""
     comparison = Comparison(exchange)
+    exchange.storage = InMemoryOrder()
 
-    def start(names: Sequence[str], flat: Tensor, views: Sequence[Tensor]) -> list[Pending]:
-        return [exchange.start(flat, list(map(Gradient.of, names, views, strict=True)))]
+    def start(named: Named, flat: Tensor, views: Sequence[Tensor]) -> list[Pending]:
+        gradients = list(map(Gradient.of, named, views, strict=True))
+        return [exchange.start(flat, gradients, list(named.values()))]
 
     def compare(named: Named, has_data: bool) -> Pending:
         """Compare by name, because the ranks' optimizers may list the parameters in any order."""
@@ -139,7 +149,8 @@ class HookedAverager:
         own = self._gradients(names)
         missing = (name for name in names if name not in own)
         own |= {name: torch.zeros_like(local(self._parameters[name])) for name in missing}
-        return start_bucket(self._exchange, {name: own[name] for name in names})
+        parameters = [self._parameters[name] for name in names]
+        return start_bucket(self._exchange, {name: own[name] for name in names}, None, parameters)
 
     def _gradients(self, names: Iterable[str]) -> dict[str, Tensor]:
         found = ((name, self._parameters[name].grad) for name in names)

@@ -99,15 +99,20 @@ class Comparison:
     def start(self, parameters: Sequence[Tensor], has_data: bool = True) -> Pending:
         """Count a pass that has started all its buckets, and start its message; collective.
 
-        Wait for the result after the buckets. All ranks list the parameters in the same order.
+        Wait for the result after the buckets, which ends the exchange's pass. All ranks list the
+        parameters in the same order.
         """
-        if not (self._checker.is_on and parameters):
+        if not parameters:
             return Done()
-        if self._captured or is_capturing(parameters[0].device):
+        is_captured = is_capturing(parameters[0].device)
+        ended: Pending = Done() if is_captured else Then(Done(), self._exchange.end_pass)
+        if not self._checker.is_on:
+            return ended
+        if self._captured or is_captured:
             self._captured = parameters
-            return Done()
+            return ended
         self._start_pass(parameters, has_data)
-        return Then(Done(), partial(self._end_pass, parameters, has_data))
+        return Then(ended, partial(self._end_pass, parameters, has_data))
 
     def stand_in_for_replay(self) -> None:
         """Count a step as a pass once a CUDA graph exists, because replays run no Python."""

@@ -15,6 +15,7 @@ from consensus_opt.backends.gradients.buckets import fill
 from consensus_opt.gradient_sync.comparison import Comparison
 from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.layout import Gradient
+from consensus_opt.gradient_sync.storage import InMemoryOrder
 from consensus_opt.transports import Pending
 
 _CHUNK_BYTES = 32 << 20
@@ -42,6 +43,7 @@ class BucketHook:
 
     def __init__(self, ddp: DDP, exchange: Exchange, number: int = 0) -> None:
         exchange.is_under_ddp = True
+        exchange.storage = InMemoryOrder()
         exchange.checker.names |= {id(p): name for name, p in ddp.module.named_parameters()}
         self.ddp: Any = ref(ddp)
         self.exchange = exchange
@@ -98,7 +100,9 @@ class BucketHook:
         chunks = self._chunks[key]
         sizes = [sum(each.size for each in chunk) for chunk in chunks]
         values = torch.split(flat[: sum(sizes)], sizes)
-        return list(map(self.exchange.start, values, chunks, strict=True))
+        named = {self.names[id(p)]: p for p in parameters}
+        of_chunks = ([named[each.name] for each in chunk] for chunk in chunks)
+        return list(map(self.exchange.start, values, chunks, of_chunks, strict=True))
 
     def _finish(self) -> None:
         """Wait for all buckets in their order, and free each chunk's messages once it is done."""

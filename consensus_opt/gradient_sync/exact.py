@@ -23,6 +23,7 @@ class ExactMessages:
     @torch.inference_mode(False)  # other threads write to the messages
     def __init__(self, flat: Tensor, place: Place) -> None:
         self.flat = flat
+        self.plain_bytes = flat.nbytes
         shard = flat.tensor_split(place.ranks, dim=-1)[place.rank]
         self._worker = place.worker or 0
         self._is_pair = place.workers == 2

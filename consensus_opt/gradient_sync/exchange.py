@@ -24,7 +24,9 @@ from consensus_opt.gradient_sync.layout import Gradient, Layout, Place
 from consensus_opt.gradient_sync.messages import BucketMessages
 from consensus_opt.gradient_sync.residuals import ErrorFeedback, Residuals, refuse_capture
 from consensus_opt.gradient_sync.stages import Stages
-from consensus_opt.methods.method import EXACT_BITS, Method
+from consensus_opt.gradient_sync.storage import Storage
+from consensus_opt.log import LOG
+from consensus_opt.methods.method import EXACT_BITS
 from consensus_opt.migrations.residuals import Resharding
 from consensus_opt.rounds.monitoring.data_skew import GradientSketch
 from consensus_opt.transports.point_to_point import PointToPoint
@@ -60,6 +62,8 @@ class Exchange:
         frugal_values: The values still to be sent in 2 bits, as ``auto()`` does at its start.
         checker: Sets up the check that the workers are identical, which is off at first.
         sketch: If set, it gets this rank's own gradients before they are averaged.
+        storage: Finds the weights that belong to the gradients; the route sets it.
+        shards: Reaches the ranks that hold the other shards of this worker.
     """
 
     def __init__(self, bits: int) -> None:
@@ -75,16 +79,13 @@ class Exchange:
         self.holds_buckets = False
         self.checker = Checker()
         self.sketch: GradientSketch | None = None
+        self.storage = Storage()
+        self.shards: Transport = SoloTransport()
         self._captured: dict[str, Messages] = {}
         self._residuals_of: str  # the key under which the residuals were made
         self._resharding = Resharding()
         self.connect(SoloTransport())
         self.load(None)
-
-    @classmethod
-    def of(cls, method: Method) -> Exchange:
-        assert method.gradient_bits is not None
-        return cls(method.gradient_bits)
 
     def connect(self, transport: Transport) -> None:
         """Use this transport from now on, without communicating."""
@@ -135,8 +136,13 @@ class Exchange:
 
     @torch.no_grad()
     @without_autocast()
-    def start(self, flat: Tensor, gradients: Sequence[Gradient]) -> Pending:
-        """Start to average ``flat`` in place, which holds these gradients one after the other."""
+    def start(
+        self, flat: Tensor, gradients: Sequence[Gradient], parameters: Sequence[Any] = ()
+    ) -> Pending:
+        """Start to average ``flat`` in place, which holds these gradients one after the other.
+
+        ``parameters`` has the parameter of each, unless the bucket is no part of a backward pass.
+        """
         place = self.place
         if self.sketch is not None and not is_capturing(flat.device):
             views = flat.split_with_sizes([each.size for each in gradients], -1)
@@ -148,8 +154,7 @@ class Exchange:
             return reduced
         self.latest_bits = 2 if self.frugal_values and not is_capturing(flat.device) else self.bits
         self.frugal_values = max(0, self.frugal_values - flat.shape[-1])
-        layout = None if self.bits == EXACT_BITS else self._layout(tuple(gradients), flat.device)
-        bucket = self._messages(flat, layout)
+        bucket = self._prepare(flat, tuple(gradients), parameters)
         if is_capturing(flat.device):
             self._opened().first.keep_for_replays(bucket)
             self._captured[gradients[0].name] = bucket
@@ -166,7 +171,8 @@ class Exchange:
             start = partial(stages.first.start_mean, flat, flat)
         vote: Pending = Done()
         with self._failing_together():
-            if layout is not None:
+            if isinstance(bucket, BucketMessages):
+                layout = bucket.layout
                 vote = self._resharding.start(layout, self._residuals, self.inside, self.across)
             if self.holds_buckets and not is_capturing(flat.device):
                 pending = stages.hold(start, flat.device)
@@ -183,13 +189,21 @@ class Exchange:
         is_exact_pair = self.bits == EXACT_BITS and self.ranks == 2
         return is_exact_pair and across.announces_receives and flat.itemsize >= 4
 
-    def _messages(self, flat: Tensor, layout: Layout | None) -> Messages:
-        if layout is None:
+    def _prepare(
+        self, flat: Tensor, gradients: tuple[Gradient, ...], parameters: Sequence[Any]
+    ) -> Messages:
+        """Return the messages that average a bucket."""
+        if self.bits == EXACT_BITS:
             return ExactMessages(flat, self.place)
+        layout = self._layout(gradients, flat.device)
+        residuals = self._own_residuals()
+        return BucketMessages(flat, layout, self.place, residuals, self._zero_sums(layout))
+
+    def _own_residuals(self) -> ErrorFeedback:
         if self._residuals_of != self._key:  # they were loaded from another rank, or another job
             self._residuals_of = self._key
             self._residuals = ErrorFeedback(Residuals(), Residuals())
-        return BucketMessages(flat, layout, self.place, self._residuals, self._zero_sums(layout))
+        return self._residuals
 
     def _zero_sums(self, layout: Layout) -> Tensor | None:
         """Return the zeros to which a bucket adds its squared norms, or None if it measures none.
@@ -207,7 +221,7 @@ class Exchange:
     def _count(self, bucket: Messages) -> None:
         self.count += 1
         self.bytes_sent += bucket.bytes_sent
-        self.plain_bytes += 2 * (self.place.workers - 1) * bucket.flat.nbytes // self.ranks
+        self.plain_bytes += 2 * (self.place.workers - 1) * bucket.plain_bytes // self.ranks
         if self.sums is not None and bucket.sums is not None:
             self.sums.append(bucket.sums)
 
@@ -233,6 +247,22 @@ class Exchange:
             pending.wait()
             if self.place.ranks > 1:  # only the training thread may call the node's NCCL
                 bucket.decode_shards(self.inside)
+
+    def look_ahead(self) -> AbstractContextManager[None]:
+        """Return a block in which stacked workers compute their gradients."""
+        return nullcontext()
+
+    def end_pass(self) -> None:
+        """Take note that all buckets of a backward pass are finished; collective."""
+
+    def figures(self) -> dict[str, Any]:
+        """Return the fields of a step's record that only this kind of exchange has."""
+        return {}
+
+    def say(self, text: str) -> None:
+        """Write a line to the log on the first rank."""
+        if not (self.place.worker or self.place.rank or self.shards.rank):
+            LOG.info("consensus_opt: %s", text)
 
     def start_gather(self, own: Tensor, rows: Tensor) -> Pending:
         """Start to all-gather a few CPU values between the workers, behind the started buckets."""

@@ -1,4 +1,4 @@
-"""``quantized_gradients()`` as a communication hook that a script registers, without an optimizer.
+"""The methods of identical workers as hooks that a script registers with DDP, without an optimizer.
 
 DDP rejects a hook whose annotations are strings, so this module must not postpone them.
 """
@@ -25,11 +25,11 @@ from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.errors import RankMismatchError, integer
 from consensus_opt.gradient_sync.checker import Checker
 from consensus_opt.gradient_sync.ddp import BucketHook, advice_on_buffers
-from consensus_opt.gradient_sync.exchange import Exchange
+from consensus_opt.gradient_sync.exchanges import exchange_for
 from consensus_opt.gradient_sync.limits import check_fixed_size
 from consensus_opt.gradient_sync.records import StepRecorder
 from consensus_opt.methods import Method
-from consensus_opt.methods.recipes import quantized_gradients
+from consensus_opt.methods.recipes import low_rank_gradients, quantized_gradients
 from consensus_opt.patching import instances
 from consensus_opt.rounds.monitoring.job import JobDescription, one_worker_warning
 from consensus_opt.rounds.monitoring.run_log import RunLog
@@ -76,17 +76,16 @@ class QuantizedState:
         replica_size: ReplicaSize = None,
         check_identical: bool = True,
     ) -> None:
-        if replica_size not in (None, "node"):
-            replica_size = integer(replica_size, "replica_size", 'replica_size=8 or "node"')
-        method = quantized_gradients(bits, check_identical=check_identical)
-        self._set_up(method, replica_size or 1)
+        self._set_up(quantized_gradients(bits, check_identical=check_identical), replica_size)
 
     def _set_up(self, method: Method, replica_size: ReplicaSize) -> None:
+        if replica_size not in (None, "node"):
+            replica_size = integer(replica_size, "replica_size", 'replica_size=8 or "node"')
         self._method = method
-        self._replica_size = replica_size
+        self._replica_size = replica_size or 1
         self._hook: BucketHook | None = None
         self._timer = StepTimer()
-        self._exchange = Exchange.of(method)
+        self._exchange = exchange_for(method)
         self._exchange.timing = self._timer.waiting
         self._recorder = StepRecorder(self._exchange)
         self._announcer = Announcer([])
@@ -173,6 +172,38 @@ def quantized_hook(
     if bucket.is_last() and not is_capturing(parameter.device):
         state._end_step(hook.ddp(), parameter.device)
     return future
+
+
+class LowRankState(QuantizedState):
+    """The state of :func:`low_rank_hook`, which is used like a :class:`QuantizedState`.
+
+    The other arguments are those of :func:`low_rank_gradients`.
+    """
+
+    def __init__(
+        self,
+        *,
+        tolerance: float = 1.0,
+        share: float | None = None,
+        max_bytes: int | None = None,
+        replica_size: ReplicaSize = None,
+        check_identical: bool = True,
+    ) -> None:
+        method = low_rank_gradients(
+            tolerance=tolerance, share=share, max_bytes=max_bytes, check_identical=check_identical
+        )
+        self._set_up(method, replica_size)
+
+
+def low_rank_hook(
+    state: LowRankState,
+    bucket: dist.GradBucket,  # type: ignore[name-defined]
+) -> torch.futures.Future[Tensor]:
+    """Average a bucket of gradients in low-rank factors; a hook for ``register_comm_hook``.
+
+    The gradients, the log and the errors are those of :func:`low_rank_gradients`.
+    """
+    return quantized_hook(state, bucket)
 
 
 def _spell(name: str, value: object) -> str:

@@ -47,6 +47,11 @@ class BucketMessages:
         else:
             self.bytes_sent = (rows + (workers - 2) * owned) * width
 
+    @property
+    def plain_bytes(self) -> int:
+        """The size of the gradients before they are compressed."""
+        return self.flat.nbytes
+
     def _messages(self, *shape: int) -> Tensor:
         return self.flat.new_empty((*shape, row_bytes(self.layout.codec.bits)), dtype=torch.uint8)
 

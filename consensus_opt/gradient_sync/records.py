@@ -1,6 +1,7 @@
 """Makes the record of each step from the counters of an exchange, for an optimizer or a hook."""
 
 import math
+from dataclasses import replace
 from operator import sub
 
 import torch
@@ -47,7 +48,7 @@ class StepRecorder:
         self._update_error(exchange.sums)
         exchange.sums = None if self._steps % _ERROR_INTERVAL else []
         bits = exchange.latest_bits
-        return RoundRecord(
+        record = RoundRecord(
             step=clock,
             round=number or clock,
             exchanges=int(has_sent),
@@ -65,6 +66,7 @@ class StepRecorder:
             bits=bits if bits == EXACT_BITS else 8 * row_bytes(bits) / BLOCK,  # with the scales
             quantization_error=self._error,
         )
+        return replace(record, **exchange.figures())
 
     def _update_error(self, sums: list[torch.Tensor] | None) -> None:
         """Copy new sums to the CPU. The host never waits, so a later step may have to read them."""

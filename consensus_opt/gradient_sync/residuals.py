@@ -39,9 +39,13 @@ class _Buffer:
 
 
 class Residuals:
-    """The residuals of one quantization on this rank; threads must not share a gradient."""
+    """The residuals of one quantization on this rank; threads must not share a gradient.
 
-    def __init__(self, saved: Sequence[Any] = ()) -> None:
+    Unless they have to last, they may be made in a CUDA graph, whose replays then reset them.
+    """
+
+    def __init__(self, saved: Sequence[Any] = (), lasts: bool = True) -> None:
+        self._lasts = lasts
         self._buffers: dict[str, _Buffer] = {}
         for text, values in saved:
             names, rows, held = json.loads(text)
@@ -55,7 +59,8 @@ class Residuals:
         same = self._buffers.get(names[0]) if len(earlier) == 1 else None
         if same and (same.names, same.rows, same.values.device) == (names, rows, device):
             return same.values
-        refuse_capture(device)
+        if self._lasts:
+            refuse_capture(device)
         values = torch.zeros(sum(map(sum, rows)), BLOCK, dtype=torch.float32, device=device)
         buffer = _Buffer(names, rows, values)
         sources = {each: each.by_name() for each in earlier if each is not None}

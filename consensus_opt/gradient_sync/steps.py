@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from consensus_opt.backends.route import Route
 from consensus_opt.compression.gradients.self_check import has_kernels
-from consensus_opt.gradient_sync.exchange import Exchange
+from consensus_opt.gradient_sync.exchanges import exchange_for
 from consensus_opt.gradient_sync.layout import Gradient
 from consensus_opt.gradient_sync.limits import check_job
 from consensus_opt.gradient_sync.records import StepRecorder
@@ -57,7 +57,7 @@ class GradientSteps(Keeper):
     def __init__(self, inventory: Inventory, method: Method) -> None:
         super().__init__(inventory, method)
         self._postponed = Postponed()
-        self.exchange = Exchange.of(method)
+        self.exchange = exchange_for(method)
         self.exchange.timing = self.context.timer.waiting
         self._recorder = StepRecorder(self.exchange)
         if method.auto is not None and method.gradient_bits != EXACT_BITS:  # that has to be lean
@@ -124,6 +124,7 @@ class GradientSteps(Keeper):
             return
         for device in {p.device for p in self.context.engine.parameters() if p.is_cuda}:
             has_kernels(device)  # the first call waits for the GPU, which no backward pass should
+        self.exchange.shards = self.context.shards
         self.route.across_workers(self.exchange)
         self.begin_call()
         if self.context.method.check_identical or self.context.method.auto is not None:

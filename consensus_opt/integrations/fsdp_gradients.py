@@ -6,7 +6,7 @@ accumulate-grad hooks when it has reduced its gradient. Buckets start there, and
 would overlap.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
@@ -19,6 +19,7 @@ from consensus_opt.backends.claims import Claims
 from consensus_opt.backends.route import Route
 from consensus_opt.gradient_sync.buckets import HookedAverager
 from consensus_opt.gradient_sync.exchange import Exchange
+from consensus_opt.gradient_sync.storage import Storage
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports import Transport
 from consensus_opt.transports.tensors import distinct
@@ -94,6 +95,7 @@ class ShardAverager(HookedAverager):
         self._groups = WeakSet(parameter_groups(model))  # they refer to the model
         _check_devices(parameters)
         super().__init__(parameters, exchange, transport)
+        exchange.storage = _Shards(self._groups)
         self.replicas = transport.size
         for group in self._groups:
             self._undo.callback(Rescale(group, self).remove)
@@ -117,6 +119,22 @@ class ShardAverager(HookedAverager):
 
     def _may_still_change(self, parameter: Any) -> bool:
         return len(parameter._post_accumulate_grad_hooks) > 1  # the script's hooks may follow ours
+
+
+class _Shards(Storage):
+    """A rank shifts its shards of the weights, which FSDP then gathers with their offsets."""
+
+    def __init__(self, groups: Iterable[Any]) -> None:
+        self._groups = groups
+
+    def after_write(self) -> None:
+        for context in {group.comm_ctx for group in self._groups}:
+            current = context.device_handle.current_stream()
+            context.all_gather_copy_in_stream.wait_stream(current)
+
+    def release(self) -> None:
+        for group in self._groups:
+            group._to_sharded()
 
 
 class Rescale:

@@ -18,6 +18,7 @@ from consensus_opt.methods.averaging import (
 from consensus_opt.methods.control import Control, Fixed, GradientNorm, KeepBelow
 from consensus_opt.methods.description.writing import as_text, each_described
 from consensus_opt.methods.force import Force
+from consensus_opt.methods.low_rank import LowRank
 from consensus_opt.methods.outer import Outer
 from consensus_opt.methods.parts import Parts, check_pull
 from consensus_opt.methods.schedules import Constant, LrPower
@@ -71,6 +72,7 @@ class Method:
         auto: The settings of ``auto()``, if the job chooses its method itself.
         round_trip: The steps from the launch of a streamed round until it is applied and the next
             begins. Above 1, ``timing`` has to be ``PostLocal(1, round_trip)``.
+        low_rank: The settings of ``low_rank_gradients()``, whose factors have ``gradient_bits=4``.
     """
 
     timing: Timing = Every(1)
@@ -90,6 +92,7 @@ class Method:
     exact_mean: bool = field(default=True, repr=False)  # it does not change the training
     auto: Auto | None = field(default=None, repr=False)  # it only leads to the next method
     round_trip: int = field(default=1, repr=False)  # the timing shows it
+    low_rank: LowRank | None = None
 
     @property
     def weighs_by(self) -> str | None:
@@ -191,7 +194,7 @@ class Method:
     def name(self) -> str:
         """The recipe that makes methods of this kind."""
         if self.gradient_bits:
-            return "quantized_gradients"
+            return "quantized_gradients" if self.low_rank is None else "low_rank_gradients"
         if self.pushes:
             return "dppf"
         if self.parts is not None:
@@ -278,7 +281,13 @@ class Method:
         switch_fields(self, name)
 
     def _check_gradient_bits(self) -> None:
-        if (bits := self.gradient_bits) is None:
+        bits = self.gradient_bits
+        if self.low_rank is not None and (bits != 4 or not isinstance(self.low_rank, LowRank)):
+            raise ValueError(
+                f"low_rank is {self.low_rank!r} and gradient_bits is {bits!r}; they must be a "
+                "LowRank and 4; write low_rank_gradients()"
+            )
+        if bits is None:
             return
         if bits not in (2, 4, 8, EXACT_BITS):
             raise ValueError(
@@ -286,7 +295,7 @@ class Method:
                 f"bits={EXACT_BITS} for an exact all-reduce"
             )
         object.__setattr__(self, "gradient_bits", int(bits))
-        own = ("gradient_bits", "check_identical", "auto")
+        own = ("gradient_bits", "check_identical", "auto", "low_rank")
         others = (f.name for f in fields(self) if f.name not in own)
         if given := [name for name in others if getattr(self, name) != getattr(Method, name)]:
             raise ValueError(

@@ -21,6 +21,7 @@ from consensus_opt.methods.averaging import (
 )
 from consensus_opt.methods.control import Fixed, GradientNorm, KeepBelow, Target
 from consensus_opt.methods.force import Force
+from consensus_opt.methods.low_rank import LowRank
 from consensus_opt.methods.method import Method
 from consensus_opt.methods.outer import Outer, OuterOptimizer
 from consensus_opt.methods.parts import Parts
@@ -164,6 +165,30 @@ def quantized_gradients(bits: int = 4, *, check_identical: bool = True) -> Metho
     if bits is None:
         raise TypeError("bits is None; it must be 2, 4 or 8; write quantized_gradients(bits=4)")
     return Method(gradient_bits=bits, check_identical=check_identical)
+
+
+def low_rank_gradients(
+    *,
+    tolerance: float = 1.0,
+    share: float | None = None,
+    max_bytes: int | None = None,
+    check_identical: bool = True,
+) -> Method:
+    """Keep the workers identical, as DDP does, and send thin factors of their gradients.
+
+    Consensus control chooses the rank of each matrix. What gains nothing from factors, or would
+    lose accuracy by them, travels in 4 bits, as under :func:`quantized_gradients`.
+
+    Args:
+        tolerance: A factor on the default target. Above 1, steps send less, and the loss rises.
+        share: Turn control off, and let the factors of each matrix take this fraction of the bytes
+            of its signs. So ``share=1 / 8`` sends about 1/256 of DDP's bytes in fp32.
+        max_bytes: Cap on the payload that a worker sends per step. It lowers the ranks, down to 1,
+            and warns if that keeps the distance above the target.
+        check_identical: As for :func:`quantized_gradients`.
+    """
+    low_rank = LowRank(tolerance, share, max_bytes)
+    return Method(gradient_bits=4, check_identical=check_identical, low_rank=low_rank)
 
 
 def streaming(

@@ -176,7 +176,7 @@ def _fit(job: VerifyJob, task: Task, model: Any, optimizer: Any) -> Trained:
         scaler.step(optimizer)
         scaler.update()
     with torch.no_grad():
-        model(task.steps, 0)
+        model.eval()(task.steps, 0)
     if isinstance(optimizer, ConsensusOptimizer):
         # Leave no round in flight. Horovod's optimizer gives this method another meaning.
         ConsensusOptimizer.synchronize(optimizer)

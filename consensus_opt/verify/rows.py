@@ -16,6 +16,7 @@ from consensus_opt import controlled_streaming, gossip_sgd, local_sgd, streaming
 from consensus_opt.compression.cpu import is_built
 from consensus_opt.compression.gradients import cpu_codec
 from consensus_opt.compression.gradients import self_check as gradient_check
+from consensus_opt.compression.gradients.low_rank import self_check as low_rank_check
 from consensus_opt.compression.parameters import cpu_signs, self_check
 from consensus_opt.verify import (
     auto,
@@ -24,6 +25,7 @@ from consensus_opt.verify import (
     gradients,
     local_steps,
     low_rank,
+    low_rank_gradients,
     prefix,
     scripts,
     unedited,
@@ -65,6 +67,8 @@ def _on_each_rank() -> Iterator[Row]:
     ):
         compare = {"against plain operations": partial(_compare_kernels, has_kernels)}
         yield Row(f"kernels: {name}", compare, [partial(_lacks_kernels, source)], compiles=True)
+    compare = {"against plain operations": partial(_compare_kernels, low_rank_check.has_kernels)}
+    yield Row("kernels: low-rank gradients", compare, [_lacks_gpu_kernels], compiles=True)
     quantized = {
         "fp32": partial(gradients.check_simulation, workers=3, dtype=_FP32),
         "bf16": partial(gradients.check_simulation, workers=2, dtype=_BF16),
@@ -92,11 +96,13 @@ def _between_ranks() -> Iterator[Row]:
     yield from _of_backend("DDP", engines.ddp, local, needs_torch)
     yield Row("DDP: quantized_hook", _quantized(engines.hook), needs_torch)
     yield Row("FSDP2: quantized gradients", _quantized(engines.fsdp2), needs_torch)
+    yield _low_rank("FSDP2", engines.fsdp2, needs_torch)
     yield Row("FSDP2: local steps", _in_shards(engines.fsdp2, engines.fsdp2), needs_torch)
     yield Row("FSDP2: auto", _auto(engines.fsdp2), needs_torch)
     stages = [partial(zero.train, stage=stage) for stage in range(4)]
     for stage, train in enumerate(stages):
         yield Row(f"ZeRO-{stage}: quantized gradients", _quantized(train), needs_deepspeed)
+        yield _low_rank(f"ZeRO-{stage}", train, needs_deepspeed)
     small = [partial(train, reduce_bucket_size=zero.SMALL_BUFFER) for train in stages]
     yield Row("ZeRO: local steps", _in_shards(small[3], small[2]), needs_deepspeed)
     yield Row("ZeRO: auto", _auto(stages[2]), needs_deepspeed)
@@ -137,6 +143,7 @@ def _of_backend(name: str, train: Trainer, local: Trainer, needs: list[Check]) -
     by_rank = {key: partial(_with_each_rank_a_worker, check) for key, check in quantized.items()}
     yield Row(f"{name}: quantized gradients", by_rank, needs)
     yield Row(f"{name}: nodes of several ranks", quantized, [*needs, _lacks_nodes])
+    yield _low_rank(name, train, needs)
 
     check = partial(local_steps.check, train=local)
     controlled = partial(check, method=CONTROLLED)
@@ -179,6 +186,15 @@ def _quantized(train: Trainer) -> dict[str, Check]:
     return {"fp32": partial(check, dtype=_FP32), "bf16": partial(check, dtype=_BF16)}
 
 
+def _low_rank(name: str, train: Trainer, needs: list[Check]) -> Row:
+    check = partial(low_rank_gradients.check, train=train)
+    checks: dict[str, Check] = {
+        "fp32": check,
+        "bf16": partial(check, dtype=_BF16),
+    }
+    return Row(f"{name}: low-rank gradients", checks, needs, compiles=True)
+
+
 def _in_shards(streamed: Trainer, periodic: Trainer) -> dict[str, Check]:
     check = partial(local_steps.check, is_sharded=True)
     return {
@@ -207,6 +223,10 @@ def _lacks_kernels(source: Path, job: VerifyJob) -> str:
     if job.device.type == "cuda":
         return _lacks_compiler() if find_spec("triton") else "Triton is not installed"
     return "" if is_built(source) else "they were not compiled; see consensus-opt doctor"
+
+
+def _lacks_gpu_kernels(job: VerifyJob) -> str:
+    return _lacks_kernels(Path(), job) if job.device.type == "cuda" else "only a GPU has them"
 
 
 def _lacks_compiler() -> str:

@@ -52,6 +52,7 @@ def train(
         for number in range(PASSES):
             engine.backward(PASSES * engine(step, number))  # DeepSpeed divides by that number
             engine.step()
+    engine.eval()
     with torch.no_grad():
         engine(task.steps, 0)
 

@@ -45,7 +45,7 @@ class Reduction(NamedTuple):
     """Replaces the all-reduce of buckets if the gradients are also averaged between workers.
 
     Attributes:
-        start: Starts a bucket. It gets the names of the gradients, and the arguments of ``Reduce``.
+        start: Starts a bucket. It gets its parameters by name, and the arguments of ``Reduce``.
         bucket_values: Returns the maximum size of an overlapped bucket, given the size of the
             model. Both are numbers of values.
         compare: Starts to check that the workers are identical. It gets the parameters by name,
@@ -54,7 +54,7 @@ class Reduction(NamedTuple):
             behind the buckets, so such a wait is no part of the computation.
     """
 
-    start: Callable[[Sequence[str], Tensor, Sequence[Tensor]], list[Pending]]
+    start: Callable[[dict[str, Tensor], Tensor, Sequence[Tensor]], list[Pending]]
     bucket_values: Callable[[int], int]
     compare: Callable[[dict[str, Tensor], bool], Pending]
     waiting: Callable[[torch.device], AbstractContextManager[Any]]
@@ -327,10 +327,10 @@ class GradientAverager:
 
     def _start(self, bucket: PredictedBucket) -> None:
         start = self._all_reduce if self._reduction is None else self._reduction.start
-        names = [self._names[p] for p in bucket.parameters]
-        bucket.start([p.grad for p in bucket.parameters], partial(start, names))
+        named = {self._names[p]: p for p in bucket.parameters}
+        bucket.start([p.grad for p in bucket.parameters], partial(start, named))
 
-    def _all_reduce(self, names: object, flat: Tensor, views: object) -> list[Pending]:
+    def _all_reduce(self, named: object, flat: Tensor, views: object) -> list[Pending]:
         """Start to average a bucket in full precision; it has the form of ``Reduction.start``."""
         message_size = max(1, self.transport.bucket_bytes // flat.itemsize)
         return [self.transport.start_mean(part, part) for part in torch.split(flat, message_size)]

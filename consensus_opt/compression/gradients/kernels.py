@@ -50,7 +50,7 @@ ROUNDER = tl.constexpr(1.5 * 2**23)
 """In fp32, a sum with it is rounded to an integer, with ties to even."""
 
 
-def _kernel(function):
+def unspecialized(function):
     """Make a kernel that is specialized only for its upper-case arguments.
 
     So the self-check compiles all variants. Loading one later could make the host wait for the GPU.
@@ -236,7 +236,7 @@ def _add_squared_norm(total, levels, scale):
     tl.atomic_add(total, tl.sum(tl.sum(squares * scale * scale, 1), 0), sem="relaxed")
 
 
-@_kernel
+@unspecialized
 def find_exponents(table, runs, flat, kind, exponents, ROWS: tl.constexpr):
     """Find the largest exponent of each gradient (its top), and of each of its columns.
 
@@ -259,7 +259,7 @@ def find_exponents(table, runs, flat, kind, exponents, ROWS: tl.constexpr):
     tl.atomic_max(top + 1 + column, found, column < columns, sem="relaxed")
 
 
-@_kernel
+@unspecialized
 def encode(
     table,
     runs,
@@ -295,7 +295,7 @@ def encode(
         _add_squared_norm(sums + 1, levels * weights, scale)
 
 
-@_kernel
+@unspecialized
 def average(
     table,
     runs,
@@ -316,7 +316,7 @@ def average(
     _encode(mean, shifts, top, residual, message, entry, shifted, BITS, ROWS)
 
 
-@_kernel
+@unspecialized
 def decode(
     table,
     runs,

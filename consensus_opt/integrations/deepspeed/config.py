@@ -17,6 +17,7 @@ from torch import nn
 from consensus_opt.advice import advice
 from consensus_opt.backends.replica_size import ranks_per_worker
 from consensus_opt.integrations.autopatch.block import BLOCK, OFF, at
+from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.split_models import how_split
 
@@ -191,13 +192,15 @@ def check_optimizer(optimizer: Any, lr_scheduler: Any, config: Mapping[str, Any]
         )
 
 
-def check_quantized(config: Mapping[str, Any], model: nn.Module) -> None:
+def check_quantized(config: Mapping[str, Any], model: nn.Module, method: Method) -> None:
     """Raise ``ValueError`` for offloading and MoE layers, which ``quantized_gradients()`` refuses.
 
     Call it before :func:`engine_config`, whose errors recommend another kind of offloading.
+    ``low_rank_gradients()`` takes the kind that they recommend.
     """
     zero = zero_settings(config)
-    if offloads := [key for key in _OFFLOADS if _is_used(zero, key)]:
+    offloads = [key for key in _OFFLOADS if _is_used(zero, key)]
+    if offloads and method.low_rank is None:
         given = " and ".join(map(repr, offloads))
         alone = ' with "offload_optimizer": {"device": "cpu"} alone'
         raise _not_quantized(given, "leave out all offloading", alone)

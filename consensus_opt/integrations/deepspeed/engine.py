@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.gradient_sync.steps import ReducingEngine
+from consensus_opt.integrations.deepspeed.config import check_quantized
 from consensus_opt.integrations.deepspeed.partitions import with_masters
 from consensus_opt.integrations.deepspeed.route import DeepSpeedRoute
 from consensus_opt.integrations.deepspeed.weight_changes import WrittenWeights
@@ -194,6 +195,8 @@ class DeepSpeedEngine(ReducingEngine):
 
     def check_method(self, method: Method) -> None:
         engine = self.optimizer.engine
+        if method.keeps_workers_identical:
+            check_quantized(engine.config, engine.module, method)
         has_norm = getattr(engine._config.zero_config, "compute_grad_norm", True)  # 0.19.6 lacks it
         if method.uses_gradients and engine.zero_optimization() and not has_norm:
             raise ValueError(

@@ -32,25 +32,21 @@ _WARNING = (
 
 
 class GradientEdits:
-    """Compares the shard of ZeRO's optimizer ``zero`` with the same shard of the other workers."""
+    """Compares this rank's shard of the gradients with the same shard of the other workers."""
 
-    def __init__(self, zero: Any, transport: Transport) -> None:
-        self._zero = zero
+    def __init__(self, transport: Transport) -> None:
         self._levels = transport.levels()
         self._should_warn = dist.get_rank() == 0
 
     @torch.no_grad()
-    def find(self, slices: Mapping[str, Slice]) -> set[str]:
+    def find(
+        self, shard: Mapping[tuple[int, int], Tensor], slices: Mapping[str, Slice]
+    ) -> set[str]:
         """Return the names of the slices that differ between the workers; collective.
 
         It prepares them so that their mean has each value of its owner. The padding is cleared: it
         is never exchanged, but counts in the norm for clipping.
         """
-        shard = {
-            (group, position): gradient.reshape(-1)
-            for group, gradients in sorted(self._zero.averaged_gradients.items())
-            for position, gradient in enumerate(gradients)
-        }
         if self._are_workers_identical(shard):
             return set()
         if self._should_warn:

@@ -26,6 +26,7 @@ from consensus_opt.gradient_sync.layout import BUCKET_VALUES, bucket_values
 from consensus_opt.integrations.deepspeed.gradient_edits import GradientEdits
 from consensus_opt.integrations.deepspeed.repeats import RepeatedGradients
 from consensus_opt.integrations.deepspeed.slices import Slice, find_slices
+from consensus_opt.integrations.deepspeed.storage import ShardedWeights, WholeWeights
 from consensus_opt.log import LOG
 from consensus_opt.patching import WeakHook, patched, require
 from consensus_opt.transports import Transport
@@ -36,8 +37,8 @@ _BUCKETS_PER_GRADIENT = 2
 """How many buckets one gradient may start. After a large reduction, more would stall the pass."""
 
 _EPILOGUE = "independent_gradient_partition_epilogue"
-_PARTITIONS = "_DeepSpeedZeroOptimizer_Stage3__param_id_to_grad_partition"
-_AT_STAGE_3 = f"{_PARTITIONS} reduce_and_partition_stream"
+PARTITIONS = "_DeepSpeedZeroOptimizer_Stage3__param_id_to_grad_partition"
+_AT_STAGE_3 = f"{PARTITIONS} reduce_and_partition_stream"
 _BELOW_STAGE_3 = (
     "params_already_reduced get_param_id get_param_gradient_attribute all_grad_tensors "
     "reduction_stream reduce_gradients reduce_independent_p_g_buckets_and_remove_grads "
@@ -59,6 +60,8 @@ class ZeROAverager(HookedAverager):
     receives two gradients in one pass. A slice that changes after it was sent is averaged again.
     """
 
+    _may_overlap = True
+
     def __init__(self, engine: Any, exchange: Exchange, transport: Transport) -> None:
         zero = engine.optimizer
         self._engine = engine
@@ -75,13 +78,15 @@ class ZeROAverager(HookedAverager):
         self._unreduced: deque[str] = deque()  # what _reduce_next() has yet to hand to ZeRO
         self._is_averaged = False
         self._repeats = RepeatedGradients(zero)
-        self._edits = GradientEdits(zero, transport)
+        self._edits = GradientEdits(transport)
+        self._storage = ShardedWeights(zero) if self._stage == 3 else WholeWeights(zero)
+        exchange.storage = self._storage
         self._make_plan()
 
         self._overlaps = False
         # Stage 1 reduces only after the pass, and turning its overlap_comm on would break
         # no_sync(). So this class hands it the gradients during the pass.
-        self._drives_reduction = self._stage == 1 and not zero.overlap_comm
+        self._drives_reduction = self._may_overlap and self._stage == 1 and not zero.overlap_comm
         self._undo.callback(self._repeats.stop_watching)
         if self._drives_reduction:
             reduce_rest = WeakHook(self._reduce_rest)
@@ -89,7 +94,8 @@ class ZeROAverager(HookedAverager):
         self._wrap(_EPILOGUE, partial(_call_after, WeakHook(self._after_epilogue)))
         if self._stage < 3 and hasattr(zero, "average_tensor"):
             self._wrap("average_tensor", partial(_reduce_and_record, zero))
-        self._warn_if_blocking()
+        if self._may_overlap:
+            self._warn_if_blocking()
 
     def _wrap(self, name: str, around: Callable[..., Any]) -> None:
         """Let a method of ZeRO call ``around(original, ...)``, until this averager is removed."""
@@ -116,7 +122,8 @@ class ZeROAverager(HookedAverager):
 
     def _arrive(self, parameter: Any) -> None:
         self._mark(is_averaged=False)
-        if self._engine.is_deepcompile_active() or self._engine.inside_no_sync_ctxt:
+        engine = self._engine
+        if not self._may_overlap or engine.is_deepcompile_active() or engine.inside_no_sync_ctxt:
             return
         name = self._names[id(parameter)]
         is_last = is_last_pass(self._engine)
@@ -135,7 +142,7 @@ class ZeROAverager(HookedAverager):
         elif self._stage == 3 and parameter.grad is None:
             with self._on_stream(joins=False):
                 self._finish_buckets()  # one of them may write to this partition
-                self._repeats.set_aside(getattr(self._zero, _PARTITIONS)[parameter.ds_id])
+                self._repeats.set_aside(getattr(self._zero, PARTITIONS)[parameter.ds_id])
 
     def _advance(self, name: str) -> None:
         """Record a gradient after all its hooks have run, and send the buckets that are ready."""
@@ -178,6 +185,17 @@ class ZeROAverager(HookedAverager):
 
     # ------------------------------------------------------------------ slices and buckets
 
+    def _find_slices(self) -> Iterator[tuple[Any, Slice]]:
+        return find_slices(self._zero, self._stage)
+
+    def _shard(self) -> dict[tuple[int, int], Tensor]:
+        """Return the flat gradients of this rank's shard, by the group and position of a slice."""
+        return {
+            (group, position): gradient.reshape(-1)
+            for group, gradients in sorted(self._zero.averaged_gradients.items())
+            for position, gradient in enumerate(gradients)
+        }
+
     def _slice_before_epilogue(self, name: str) -> Tensor:
         """Return a reduced slice, in the memory in which ZeRO's epilogue will leave it.
 
@@ -190,7 +208,7 @@ class ZeROAverager(HookedAverager):
         if accumulates_in_fp32:
             return self._slice_in_shard(name)
         if self._stage == 3:
-            gradient: Tensor = getattr(zero, _PARTITIONS)[parameter.ds_id]
+            gradient: Tensor = getattr(zero, PARTITIONS)[parameter.ds_id]
         else:
             gradient = zero.get_param_gradient_attribute(parameter)
             earlier = zero.all_grad_tensors.get(own.group)
@@ -220,7 +238,9 @@ class ZeROAverager(HookedAverager):
         self._finish_buckets(leave=_IN_FLIGHT - 1)
         gradients = {key: slice_of(name) for key, name in names.items()}
         wholes = {key: self._unsharded[name] for key, name in names.items()}
-        bucket = start_bucket(self._exchange, gradients, wholes)
+        on_device = {key: each.to(self._engine.device) for key, each in gradients.items()}
+        parameters = [] if tag else [self._parameters[name] for name in names.values()]
+        bucket = start_bucket(self._exchange, on_device, wholes, parameters)
         self._in_flight.append(partial(bucket.finish, list(gradients.values())))
 
     def _finish_buckets(self, leave: int = 0) -> None:
@@ -260,7 +280,7 @@ class ZeROAverager(HookedAverager):
         # that stream has to wait for what the script has written to the gradients.
         with self._on_stream():
             if self._is_averaged:
-                edited = self._edits.find(self._slices)
+                edited = self._edits.find(self._shard(), self._slices)
                 # The script may have rescaled them, so the pass's residuals would not fit.
                 self._average_again(edited, tag=" edited")
             else:
@@ -270,8 +290,8 @@ class ZeROAverager(HookedAverager):
     def _finish(self) -> None:
         """Send the remaining buckets, and wait until the shard holds the mean; collective."""
         if not self._slices:
-            found = find_slices(self._zero, self._stage)
-            self._slices = {self._names[id(parameter)]: own for parameter, own in found}
+            self._storage.slices = {id(parameter): own for parameter, own in self._find_slices()}
+            self._slices = {self._names[key]: own for key, own in self._storage.slices.items()}
         with self._on_stream():
             while self._plan:
                 self._send(self._plan.pop(0), self._slice_in_shard)
@@ -284,7 +304,8 @@ class ZeROAverager(HookedAverager):
                 if self._drives_reduction:
                     self._add_diverted(repeated)
                 self._average_again(repeated)
-        self._overlaps = not repeated and (self._overlaps or not self.has_run)
+        is_first = self._may_overlap and not self.has_run
+        self._overlaps = not repeated and (self._overlaps or is_first)
         self.has_run = True
         self._mark(is_averaged=True)
 

@@ -36,7 +36,7 @@ class Needs:
 
 class _OfIdenticalWorkers(Needs):
     def check(self, config: dict[str, Any], model: nn.Module) -> None:
-        check_quantized(config, model)
+        check_quantized(config, model, self.method)
 
     def set_defaults(self, config: dict[str, Any], model: nn.Module, ranks: int) -> None:
         """Let ZeRO's buckets be as small as the exchange's, so that these start during the pass."""
@@ -47,6 +47,8 @@ class _OfIdenticalWorkers(Needs):
             config["zero_optimization"] = {**zero, "reduce_bucket_size": values}
 
     def copies(self, workers: int) -> float:
+        if self.method.low_rank is not None:  # residuals, offsets, and the weights in a pass
+            return 3
         return 1 + 1 / workers if workers > 2 else 1
 
 

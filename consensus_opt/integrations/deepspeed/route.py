@@ -16,8 +16,12 @@ from consensus_opt.backends.gradients.autograd import after_node
 from consensus_opt.backends.route import Route
 from consensus_opt.gradient_sync.buckets import HookedAverager
 from consensus_opt.gradient_sync.exchange import Exchange
-from consensus_opt.integrations.deepspeed.config import check_exchange, check_quantized
+from consensus_opt.integrations.deepspeed.config import (
+    check_exchange,
+    offloads_optimizer,
+)
 from consensus_opt.integrations.deepspeed.gradients import ZeROAverager, check_names, is_last_pass
+from consensus_opt.integrations.deepspeed.offloaded_gradients import OffloadedAverager
 from consensus_opt.integrations.deepspeed.partitions import stored_values
 from consensus_opt.patching import patched, require
 from consensus_opt.transports import HierarchicalTransport, Transport
@@ -46,10 +50,11 @@ class DeepSpeedRoute(Route):
         if self._shards is not None:  # all ranks of the job have to agree on the buckets
             all_ranks = HierarchicalTransport(self._shards, self.transport)
         kind = ZeROAverager if engine.zero_optimization_stage() else _ModelAverager
+        if kind is ZeROAverager and offloads_optimizer(engine.config):
+            kind = OffloadedAverager
         self._averager = kind(engine, exchange, all_ranks)
 
     def check_across_workers(self) -> None:
-        check_quantized(self._engine.config, self._engine.module)
         self._check_gradients()
 
     def _check_gradients(self) -> None:

@@ -60,7 +60,14 @@ def _settings(method: Method) -> dict[str, Any]:
     """Return what a method holds, under the names that recipes have for it."""
     force, parts, outer = method.force, method.parts, method.outer
     found: dict[str, Any] = {"bits": method.gradient_bits, "pull": force.pull}
-    for holder in (method.timing, method.average, method.control, method.auto, method):
+    for holder in (
+        method.timing,
+        method.average,
+        method.control,
+        method.auto,
+        method.low_rank,
+        method,
+    ):
         found |= getattr(holder, "__dict__", {})
     found |= {"lam": force.push} if force.radius is None else {"radius": force.radius}
     if method.topology is not None:

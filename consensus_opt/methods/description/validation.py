@@ -21,14 +21,23 @@ from torch import optim
 
 from consensus_opt import topology as graphs
 from consensus_opt.compression.parameters import KINDS
-from consensus_opt.methods import auto, averaging, control, method, recipes, schedules, timing
+from consensus_opt.methods import (
+    auto,
+    averaging,
+    control,
+    low_rank,
+    method,
+    recipes,
+    schedules,
+    timing,
+)
 from consensus_opt.methods.description.refusal import Refusal, given_twice, guess
 from consensus_opt.methods.description.syntax import Settings, flattened, snake_case, squeezed
 from consensus_opt.methods.outer import OuterOptimizer
 
 COMPONENTS = {
     name: each
-    for module in (schedules, timing, averaging, control, method, auto, graphs)
+    for module in (schedules, timing, averaging, control, method, auto, low_rank, graphs)
     for name, each in vars(module).items()
     if is_dataclass(each) and isinstance(each, type) and not inspect.isabstract(each)
     if name not in ("Weighted", "Distance", "Outcome", "MixingMatrix")  # a base class, and results

@@ -96,6 +96,6 @@ def _check(arguments: dict[str, Any], config: dict[str, Any], method: Method) ->
     configuration.check_model(*map(arguments.get, ("model", "mpu", "mesh_param")))
     configuration.check_optimizer(arguments.get("optimizer"), arguments.get("lr_scheduler"), config)
     if method.keeps_workers_identical:
-        configuration.check_quantized(config, arguments["model"])
+        configuration.check_quantized(config, arguments["model"], method)
         configuration.check_exchange(config, arguments["model"])
     configuration.engine_config(config, workers=1, optimizer=None)  # raises for refused settings

@@ -31,7 +31,8 @@ def start_line(job: JobDescription) -> str:
         f"(backend {job.backend}) with {announced(job.method)}."
     )
     if job.method.gradient_bits and job.method.auto is None and job.workers > 1:
-        text += f" The workers send their gradients in {job.method.gradient_bits} bits."
+        what = "their gradients" if job.method.low_rank is None else "factors of their gradients"
+        text += f" The workers send {what} in {job.method.gradient_bits} bits."
     return text
 
 

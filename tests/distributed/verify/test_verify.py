@@ -43,14 +43,16 @@ def with_fault(fault: str, *options: str) -> str:
 @pytest.mark.parametrize(
     ("launcher", "ranks", "names", "passed", "not_run"),
     [
-        ("torchrun", 4, ["DDP", "FSDP2", "MPI"], 15, 6),
-        pytest.param("deepspeed", 4, ["ZeRO", "DeepSpeed"], 9, 0, marks=pytest.mark.deepspeed),
-        pytest.param("mpirun", 3, ["MPI", HOOK, METHOD], 7, 1, marks=pytest.mark.mpi),
-        pytest.param("horovodrun-gloo", 2, ["Horovod", HOOK], 8, 2, marks=pytest.mark.horovod),
-        ("torchrun", 4, ["FSDP2: local steps"], 1, 0),
+        ("torchrun", 4, ["DDP", "FSDP2", "MPI"], 17, 7),
+        pytest.param("deepspeed", 4, ["ZeRO", "DeepSpeed"], 13, 0, marks=pytest.mark.deepspeed),
+        pytest.param("mpirun", 3, ["MPI", HOOK, METHOD], 8, 1, marks=pytest.mark.mpi),
+        pytest.param("horovodrun-gloo", 2, ["Horovod", HOOK], 9, 2, marks=pytest.mark.horovod),
+        ("torchrun", 4, ["FSDP2: local steps", "FSDP2: low"], 2, 0),
         pytest.param("deepspeed", 2, ["ZeRO: local steps"], 1, 0, marks=pytest.mark.deepspeed),
-        pytest.param("mpirun", 2, ["MPI: DPPF"], 1, 0, marks=pytest.mark.mpi),
-        pytest.param("horovodrun-gloo", 2, ["Horovod: DPPF"], 1, 0, marks=pytest.mark.horovod),
+        pytest.param("mpirun", 2, ["MPI: DPPF", "MPI: low"], 2, 0, marks=pytest.mark.mpi),
+        pytest.param(
+            "horovodrun-gloo", 2, ["Horovod: DPPF", "Horovod: low"], 2, 0, marks=pytest.mark.horovod
+        ),
     ],
     ids=[*LAUNCHERS, *(f"{name}-one row" for name in LAUNCHERS)],
 )
@@ -69,9 +71,12 @@ def test_a_single_process_runs_what_it_can() -> None:
     line = [sys.executable, "-m", "consensus_opt", "verify", PATIENT]
     output = launchers.execute(line, 400).checked().output
     local = {row.name for row in rows.select(["kernels", "simulation"])}
+    on_gpus = "kernels: low-rank gradients"
+    local.remove(on_gpus)
     assert rows_that("passed", output).keys() == local
     reasons = rows_that("not run", output)
     assert reasons.keys() == {row.name for row in rows.select([])} - local
+    assert reasons.pop(on_gpus) == "only a GPU has them"
     assert all("this process is alone" in reason for reason in reasons.values())
 
 

@@ -285,12 +285,14 @@ def test_quantized_gradients_refuse_offloading_once_with_advice_that_works(
 ) -> None:
     model = torch.nn.Linear(1, 1)
     with pytest.raises(ValueError, match="leave out all offloading") as caught:
-        configuration.check_quantized({"zero_optimization": {"stage": 3, **offloads}}, model)
+        configuration.check_quantized(
+            {"zero_optimization": {"stage": 3, **offloads}}, model, recipes.quantized_gradients()
+        )
     assert all(repr(key) in str(caught.value) for key in offloads)
     without = {
         "zero_optimization": {key: {"device": "none"} for key in offloads if "flow" not in key}
     }
-    configuration.check_quantized(without, model)
+    configuration.check_quantized(without, model, recipes.quantized_gradients())
     configuration.engine_config(without, 2, None)
     (advised,) = re.findall(r'"controlled_streaming" with (.*) alone', str(caught.value))
     configuration.engine_config({"zero_optimization": json.loads(f"{{{advised}}}")}, 2, None)

@@ -1,0 +1,127 @@
+"""The bases and the scales of low-rank gradients, which follow from the last mean factors.
+
+The mean factor along a matrix's rows, made orthogonal, is the next basis of that side, and the same
+holds for the columns. So each step is one iteration of the power method, as in PowerSGD (Vogels et
+al., NeurIPS 2019). Before that, each row and each column is divided by its usual size.
+
+All ranks have to get the same bits, and matrix products differ in their last bits between
+processors and libraries. So whatever a receiver uses is made of small integers, whose sums are
+exact in any order, of powers of two, and of single operations that IEEE 754 rounds alike anywhere.
+"""
+
+from collections.abc import Callable
+from functools import cached_property
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from consensus_opt.compression.gradients.low_rank.sides import CHUNK, Sides, in_chunks, in_vectors
+from consensus_opt.compression.parameters.factors import LEVELS, to_integers
+from consensus_opt.transports.tensors import start_copy_to_device
+
+MAX_RANK = 128
+MAX_SIDE = 1 << 19
+FACTOR_LEVELS = 63
+"""With so many levels, the inner products of vectors up to ``MAX_SIDE`` long fit into int32."""
+SCALE_RATE = 0.05
+"""The weight of the latest step in the mean square of a row or a column."""
+SCALE_FLOOR = 0.03
+"""It is added to that mean square, which is 1 on average, so that no row is magnified unduly."""
+DEPENDENT = 2.0**-10
+"""A vector is dropped if less of its squared length lies outside of the earlier vectors."""
+_TINY = 1e-30
+
+
+def eliminate(grams: Tensor) -> Tensor:
+    """Return the lower triangular matrices that make vectors with these inner products orthogonal.
+
+    This is Gaussian elimination. The row of a vector that depends on the earlier ones is zero.
+    """
+    count, rank, _ = grams.shape
+    identity = torch.eye(rank, dtype=grams.dtype, device=grams.device).expand(count, -1, -1)
+    both = torch.cat([grams, identity], 2)
+    least = grams.diagonal(0, 1, 2) * DEPENDENT
+    for k in range(rank):
+        row = both[:, k : k + 1]
+        pivot = row[:, :, k : k + 1].clone()
+        is_independent = pivot > least[:, k, None, None]
+        row *= is_independent
+        below = both[:, k + 1 :]
+        below -= below[:, :, k : k + 1] / torch.where(is_independent, pivot, 1.0) * row
+    return both[:, :, rank:]
+
+
+class Bases:
+    """What the workers share about the sides of some matrices.
+
+    Attributes:
+        squares: The mean square of each row and column, relative to the others of its side.
+        scales: The power of two that is nearest to the root of that.
+        vectors: Orthogonal vectors of integers, with each entry multiplied by its scale.
+        projectors: What a sender multiplies by to get the coefficients of those vectors. A vector
+            that is still zero has random signs here, so that the next one has a start. Its
+            coefficients move nothing, and so a row without any gradient stays exactly zero.
+    """
+
+    def __init__(self, sides: Sides, eliminate: Callable[[Tensor], Tensor] = eliminate) -> None:
+        self._sides = sides
+        self._eliminate = eliminate
+        self.squares = torch.ones(sides.length, dtype=torch.float32, device=sides.device)
+        self.scales = torch.ones_like(self.squares)
+        self.vectors = self.projectors = self.squares.new_empty(0, sides.length)
+
+    @property
+    def smooth_scales(self) -> Tensor:
+        """The scales before they are rounded."""
+        return (self.squares + SCALE_FLOOR).sqrt_()
+
+    def follow(self, factors: Tensor) -> None:
+        """Make the next bases and scales from the mean factors, of the shape ``(rank, length)``."""
+        sides = self._sides
+        finite = factors.nan_to_num(0.0, 0.0, 0.0)
+        integers = self._rounded(in_chunks(finite), FACTOR_LEVELS)
+        self._follow_squares(integers)
+
+        grams = sides.sum(torch.bmm(integers, integers.mT).int()).float()
+        basis = self._rounded(self._combined(self._eliminate(grams), integers), LEVELS)
+        lengths = sides.spread(sides.sum(basis.square().sum(2, keepdim=True).long())).float()
+        probes = in_chunks(self._signs[: len(factors)])
+        projectors = torch.where(lengths > 0, basis / lengths, probes)
+        self.vectors = in_vectors(basis).mul_(self.scales).contiguous()
+        self.projectors = in_vectors(projectors).div_(self.scales).contiguous()
+
+    def _rounded(self, chunks: Tensor, levels: int) -> Tensor:
+        """Round each vector to integers, of which the largest has the magnitude ``levels``."""
+        largest = self._sides.largest(chunks.abs().amax(2)).clamp_(min=_TINY)
+        return chunks.div(largest[..., None]).mul_(levels).round_()
+
+    def _combined(self, weights: Tensor, integers: Tensor) -> Tensor:
+        """Combine the vectors of each side. The terms cancel, so the weights have two digits."""
+        high = to_integers(weights)
+        low = to_integers(weights - high.integers * high.units)
+        digits = self._sides.spread(torch.cat([high.integers, low.integers], 1).float())
+        units = self._sides.spread(torch.cat([high.units, low.units], 1))
+        first, second = torch.bmm(digits, integers).mul_(units).chunk(2, 1)
+        return first + second
+
+    def _follow_squares(self, integers: Tensor) -> None:
+        """Let the scales follow the sizes of the factors' entries; a side of zeros keeps them."""
+        sides = self._sides
+        latest = integers.square().sum(1) * self.scales.square().view(-1, CHUNK)
+        totals = sides.sum(latest.ceil().long().sum(1)).float()
+        means = sides.spread(totals / sides.sizes)[:, None]
+        squares = self.squares.view(-1, CHUNK)
+        relative = torch.where(means > 0, latest / means, squares)
+        self.squares = (squares * (1 - SCALE_RATE) + relative * SCALE_RATE).flatten()
+        # Halving the exponent takes the root, and the offset rounds it to the nearest power of two.
+        exponents = (self.squares + SCALE_FLOOR).view(torch.int32) >> 23
+        self.scales = ((exponents + 128) >> 1 << 23).view(torch.float32)
+
+    @cached_property
+    def _signs(self) -> Tensor:
+        """Random signs for every vector; they overlap in memory, shifted against each other."""
+        generator = np.random.RandomState(0)  # NumPy never changes its numbers
+        length = self._sides.length
+        signs = generator.choice(np.float32([-1, 1]) / 2**12, length + MAX_RANK)
+        return start_copy_to_device(signs, self._sides.device).unfold(0, length, 1)

@@ -1,0 +1,283 @@
+"""The exchange of ``low_rank_gradients()``: it shortens each bucket before that is sent in 4 bits.
+
+Matrices join a ``Group`` at the end of the first pass that exchanges them, and travel whole until
+control has measured them. So does any bucket that is out of the ordinary. Which one is follows
+from the order of the buckets alone, which all ranks share.
+"""
+
+import math
+import sys
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from consensus_opt.gradient_sync.exchange import Exchange, Messages
+from consensus_opt.gradient_sync.layout import Gradient
+from consensus_opt.gradient_sync.low_rank.control import BITS, whole_bytes
+from consensus_opt.gradient_sync.low_rank.decisions import Decisions
+from consensus_opt.gradient_sync.low_rank.group import Group, Member
+from consensus_opt.gradient_sync.low_rank.messages import FactorMessages, Plan, ranks_of
+from consensus_opt.gradient_sync.low_rank.passes import Passes
+from consensus_opt.gradient_sync.messages import BucketMessages
+from consensus_opt.gradient_sync.residuals import ErrorFeedback, Residuals
+from consensus_opt.gradient_sync.storage import Offset
+from consensus_opt.methods.low_rank import LowRank
+from consensus_opt.transports.tensors import is_capturing, without_autocast
+from consensus_opt.transports.transport import Transport
+
+
+class LowRankExchange(Exchange):
+    """Averages buckets in factors, and gives the training passes their offsets.
+
+    Attributes:
+        other_bytes: What the gradients that are no matrices have taken in a pass's messages.
+        loaded_age: The passes before the checkpoint that has been loaded.
+    """
+
+    def __init__(self, settings: LowRank) -> None:
+        self._settings = settings
+        self._passes = Passes(self.look_ahead)
+        super().__init__(BITS)
+
+    def connect(self, transport: Transport) -> None:
+        """Start anew, because other ranks may have no state that matches this one's."""
+        super().connect(transport)
+        self._groups: dict[Group, Decisions] = {}
+        self._plans: dict[tuple[Gradient, ...], Plan | None] = {}  # None without matrices
+        self._parameters: dict[str, Any] = {}
+        self._exchanged: dict[str, Gradient] = {}  # the gradients of this pass
+        self._members: dict[str, Member] = {}  # the matrices of this pass that have no plan
+        self._shared: list[Offset] = []
+        self.other_bytes = 0.0
+
+    def close(self) -> None:
+        self._passes.remove()
+        super().close()
+
+    @property
+    def groups(self) -> list[Group]:
+        return list(self._groups)
+
+    # ------------------------------------------------------------------ a bucket
+
+    def _prepare(
+        self, flat: Tensor, gradients: tuple[Gradient, ...], parameters: Sequence[Any]
+    ) -> Messages:
+        if is_capturing(flat.device):
+            return self._for_graph(flat, gradients)
+        is_repeated = any(each.name in self._exchanged for each in gradients)
+        if is_repeated or not parameters:
+            return super()._prepare(flat, gradients, parameters)
+        for gradient, parameter in zip(gradients, parameters, strict=True):
+            self._exchanged[gradient.name] = gradient
+            self._parameters[gradient.name] = parameter
+        if gradients not in self._plans:
+            self._make_plan(gradients, flat.device)
+        plan = self._plans.get(gradients)
+        if plan is None:
+            return super()._prepare(flat, gradients, parameters)
+        message = flat
+        if plan.factored:
+            with torch.inference_mode(False):  # other threads write to it
+                message = flat.new_empty(*flat.shape[:-1], plan.size, dtype=torch.float32)
+        plan.group.is_exchanged = True
+        residuals = self._own_residuals()
+        return FactorMessages(message, plan.layout, self.place, residuals, None, plan, flat)
+
+    def _make_plan(self, gradients: tuple[Gradient, ...], device: torch.device) -> None:
+        """Plan a bucket if one group has all of its matrices, or else let them join one."""
+        members = [member for each in gradients if (member := self._member(each, device))]
+        group = next((each for each in self._groups if _holds(each, members)), None)
+        if not members:
+            self._plans[gradients] = None
+        elif group is None:
+            self._members |= {each.gradient.name: each for each in members}
+        else:
+            plan = self._plans[gradients] = Plan(gradients, group, self.place)
+            whole = self._layout(gradients, device)  # a CUDA graph would need it
+            self._free_residuals(set(whole.residual_names) - set(plan.layout.residual_names))
+
+    def _free_residuals(self, names: Iterable[str]) -> None:
+        for name in names:
+            for residuals in self._residuals:
+                residuals.take(name)
+
+    def _member(self, gradient: Gradient, device: torch.device) -> Member | None:
+        """Return the matrix of a gradient, if its weights can take an offset."""
+        parameter = self._parameters[gradient.name]
+        values = self.storage.values(parameter)
+        if type(values) is not Tensor or not values.is_floating_point() or values.device != device:
+            return None
+        return Member.of(gradient, self.storage.first(parameter))
+
+    def _for_graph(self, flat: Tensor, gradients: tuple[Gradient, ...]) -> Messages:
+        """Send a bucket whole, because replays run no Python, and so get no offsets."""
+        if not self.is_captured:
+            self.say("A CUDA graph holds the backward pass, so gradients travel in 4 bits.")
+        layout = self._layout(gradients, flat.device)
+        residuals = ErrorFeedback(Residuals(lasts=False), Residuals(lasts=False))
+        return BucketMessages(flat, layout, self.place, residuals, self._zero_sums(layout))
+
+    # ------------------------------------------------------------------ a training pass
+
+    @contextmanager
+    def look_ahead(self, is_backward: bool = True) -> Iterator[None]:
+        """Subtract the offsets from the weights for a block, which computes with them."""
+        with ExitStack() as undo:
+            undo.callback(self.storage.after_write)
+            with torch.inference_mode(False), torch.no_grad(), without_autocast():
+                for group in self._groups:
+                    if (weights := self._weights(group)) is not None:
+                        group.shift(weights, is_backward, undo)
+                for offset in self._shared:
+                    undo.callback(offset.weights.copy_, offset.weights.clone())
+                    offset.weights.sub_(offset.values)
+            self.storage.after_write()
+            yield
+            awaits_backward = torch.is_grad_enabled() and sys.exception() is None
+            if not (is_backward or awaits_backward):
+                self.storage.release()
+
+    def _weights(self, group: Group) -> list[Tensor] | None:
+        """Return the weights of a group's members; None if the script has moved or resized one."""
+        found = []
+        workers = math.prod(self.across.batch)
+        for member in group.members:
+            gradient = member.gradient
+            values = self.storage.values(self._parameters[gradient.name])
+            if values is None or values.numel() != workers * gradient.size:
+                return None
+            if (values.dtype, values.device) != (group.dtype, group.device):
+                return None
+            if member.size < gradient.size:
+                values = values.view(-1)[member.skip : member.skip + member.size]
+            found.append(values)
+        return found
+
+    # ------------------------------------------------------------------ the end of a pass
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @torch.inference_mode(False)
+    @torch.no_grad()
+    @without_autocast()
+    def end_pass(self) -> None:
+        exchanged, self._exchanged = self._exchanged, {}
+        if self.place.workers == 1:
+            return
+        self._regroup(exchanged)
+        for group, decisions in self._groups.items():
+            if group.is_exchanged:
+                group.watch()
+                if decisions.is_due:
+                    self._count_other_bytes(exchanged.values())
+                if decisions.after_pass():
+                    self._follow(group, decisions)
+                group.prepare_next_pass()
+        self._shared = self.storage.share(self._own_offsets)
+
+    def _own_offsets(self) -> Iterator[Offset]:
+        for group in self._groups:
+            if (weights := self._weights(group)) is not None:
+                factored = [weights[number] for number in group.matrices]
+                yield from map(Offset, factored, group.offsets_like(weights), strict=True)
+
+    def _count_other_bytes(self, gradients: Iterable[Gradient]) -> None:
+        grouped = {name for each in self._groups for name in each.numbers}
+        others = (each for each in gradients if each.name not in grouped)
+        self.other_bytes = sum(whole_bytes(each.size, each.columns) for each in others)
+
+    def _regroup(self, exchanged: Collection[str]) -> None:
+        """Put new matrices into one group with the others of this pass, for each dtype and device.
+
+        The group starts from nothing, which happens only when the script changes what it trains.
+        """
+        by_kind: dict[tuple[torch.dtype, torch.device], dict[str, Member]] = {}
+        while self._members:
+            name, member = self._members.popitem()
+            like = self._values(member)
+            by_kind.setdefault((like.dtype, like.device), {})[name] = member
+        for kind, named in by_kind.items():
+            if any(_holds(each, list(named.values())) for each in self._groups):
+                continue  # their bucket mixes dtypes
+            for old in [each for each in self._groups if each.numbers.keys() & exchanged]:
+                if (old.dtype, old.device) == kind or old.numbers.keys() & named:
+                    del self._groups[old]
+                if (old.dtype, old.device) == kind:
+                    named = {each.gradient.name: each for each in old.members} | named
+            members = [named[name] for name in sorted(named)]
+            group = Group(members, *kind, math.prod(self.across.batch), self._settings)
+            self._groups[group] = Decisions(self, group, self._settings)
+            self._drop_plans(list(self._plans))
+            self._find_modules(group)
+
+    def _drop_plans(self, buckets: Iterable[tuple[Gradient, ...]]) -> None:
+        for gradients in buckets:
+            if (plan := self._plans.pop(gradients)) is not None:
+                self._free_residuals(plan.own_names)
+
+    def _values(self, member: Member) -> Tensor:
+        values = self.storage.values(self._parameters[member.gradient.name])
+        assert values is not None
+        return values
+
+    def _find_modules(self, group: Group, has_missed: bool = False) -> None:
+        if not self.across.batch:  # stacked workers call look_ahead() themselves
+            self._passes.find((self._parameters[name] for name in group.numbers), has_missed)
+
+    def _follow(self, group: Group, decisions: Decisions) -> None:
+        """Carry out a decision of control."""
+        if decisions.has_missed:
+            self._find_modules(group, has_missed=True)
+        group.follow_ranks(lambda name: self._loaded.pop(name, None))
+        plans = [(key, plan) for key, plan in self._plans.items() if plan is not None]
+        self._drop_plans(key for key, plan in plans if plan.factored != ranks_of(key, plan.group))
+
+    # ------------------------------------------------------------------ records and checkpoints
+
+    def figures(self) -> dict[str, Any]:
+        measured = [each.control for each in self._groups if each.control.distance is not None]
+        if not measured:
+            return {}
+        is_limited = any(each.is_limited for each in measured)
+        return {
+            "distance": float(np.sqrt(np.mean([(each.distance or 0) ** 2 for each in measured]))),
+            "distance_source": "sketch",
+            "target": measured[0].target,
+            "limit": f"max_bytes={self._settings.max_bytes}" if is_limited else None,
+        }
+
+    def save(self) -> dict[str, Any] | None:
+        saved = super().save()
+        if saved is None:
+            return None
+        held = self._loaded | {k: v for each in self._groups for k, v in each.residuals().items()}
+        age = max((each.age for each in self._groups.values()), default=self.loaded_age)
+        matrices = [[name, values.to("cpu", copy=True)] for name, values in held.items()]
+        return saved | {"matrices": matrices, "age": age}
+
+    def load(self, saved: dict[str, Any] | None) -> None:
+        """Load the residuals. One whose matrix travels whole for now is kept until that changes."""
+        super().load(saved)
+        self.loaded_age: int = (saved or {}).get("age", 0)
+        is_own = saved is not None and saved["of"] == self._key
+        self._loaded: dict[str, Tensor] = dict((saved or {}).get("matrices", ()) if is_own else ())
+        for group in self._groups:
+            for name, residual in group.residuals().items():
+                values = self._loaded.pop(name, None)
+                if values is not None and values.shape == residual.shape:
+                    residual.copy_(values)
+                else:
+                    residual.zero_()
+
+
+def _holds(group: Group, members: Sequence[Member]) -> bool:
+    """Tell whether a group has all of these matrices."""
+    numbers = [group.numbers.get(each.gradient.name) for each in members]
+    return all(
+        number is not None and group.members[number] == member
+        for number, member in zip(numbers, members, strict=True)
+    )

@@ -1,0 +1,244 @@
+"""The state of the matrices that a backward pass exchanges together.
+
+All ranks hold the same bases and ranks, because these follow only from the messages. They are never
+loaded, so no load can make ranks disagree. Residuals and offsets are each worker's own.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn.functional import pad
+
+from consensus_opt.compression.gradients.low_rank.bases import MAX_SIDE, Bases
+from consensus_opt.compression.gradients.low_rank.products import Matrix, Products
+from consensus_opt.compression.gradients.low_rank.self_check import arithmetic_for
+from consensus_opt.compression.gradients.low_rank.sides import CHUNK, Sides
+from consensus_opt.gradient_sync.layout import Gradient
+from consensus_opt.gradient_sync.low_rank.control import Control, values_of
+from consensus_opt.gradient_sync.low_rank.response import SAMPLE_SIDE, Response, Samples
+from consensus_opt.methods.low_rank import LowRank
+from consensus_opt.transports.tensors import start_copy_to_device
+
+SMOOTHING = 0.75
+"""The decay with which an offset follows its residual, because momentum lags too."""
+
+
+class Member(NamedTuple):
+    """The whole rows of a gradient: ``height`` rows of ``width`` values, after ``skip`` values."""
+
+    gradient: Gradient
+    skip: int
+    height: int
+    width: int
+
+    @classmethod
+    def of(cls, gradient: Gradient, first: int = 0) -> Member | None:
+        """Return the matrix in a gradient; None if it has none that factors could shorten.
+
+        If the gradient is a flat slice of its parameter, ``first`` is where it begins there.
+        """
+        width = gradient.columns
+        if not width:
+            return None
+        skip = -first % width
+        height = (gradient.size - skip) // width
+        if height < 1 or max(height, width) > MAX_SIDE:
+            return None
+        if 4 * values_of(height, width, 1) > height * width:
+            return None
+        return cls(gradient, skip, height, width)
+
+    @property
+    def size(self) -> int:
+        return self.height * self.width
+
+    def sample(self) -> tuple[np.ndarray, np.ndarray]:
+        """Return the rows and the columns of its sample, which are the same on every worker."""
+        generator = np.random.RandomState(0)
+        rows, columns = (
+            np.resize(generator.permutation(size), SAMPLE_SIDE)
+            for size in (self.height, self.width)
+        )
+        return rows, columns
+
+    def sampled_values(self) -> np.ndarray:
+        """Return the positions of its sample among its values."""
+        rows, columns = self.sample()
+        return np.ravel(rows[:, None] * self.width + columns)
+
+
+class Group:
+    """Matrices whose weights have one dtype and one device, for so many workers of this process.
+
+    Attributes:
+        numbers: The number of each member, by its name.
+        matrices: By their numbers, those that travel as factors.
+        own_factors: What each worker sends in this pass, along the axis of the ``sides``.
+        mean_factors: The mean that all workers have last received.
+        own_samples: The samples of each worker's gradients in this pass.
+        mean_samples: The same of their mean.
+        is_exchanged: Whether this pass has exchanged any of them.
+        missed: The passes since the last measures whose backward pass had no offsets.
+        written: For each member, whether a forward pass has written to its weights.
+    """
+
+    def __init__(
+        self,
+        members: Sequence[Member],
+        dtype: torch.dtype,
+        device: torch.device,
+        workers: int,
+        settings: LowRank,
+    ) -> None:
+        self.members = members
+        self.numbers = {each.gradient.name: number for number, each in enumerate(members)}
+        self.dtype = dtype
+        self.device = device
+        self._workers = workers
+        self.is_exchanged = False
+        shapes = [(each.height, each.width) for each in members]
+        self.sides = Sides(shapes, self.device)
+        self._arithmetic = arithmetic_for(device, dtype, workers)
+        self.bases = Bases(self.sides, self._arithmetic.eliminate)
+        self.control = Control(settings, shapes)
+        self.response = Response(workers, len(members), self.device)
+        self.matrices: dict[int, Matrix] = {}
+        self._products = Products([])
+        self.mean_factors = self._zeros(0, self.sides.length)
+        self.own_factors = self._zeros(workers, 0, self.sides.length)
+        self.own_samples, self.mean_samples = self._zeros(2, workers, len(members), SAMPLE_SIDE**2)
+        self._weight_samples: Tensor | None = None
+        self.passes = self.missed = 0
+        self.written = self._zeros(len(members))
+        self.checks_writes = True
+        self._index_samples()
+
+    def products(self, matrices: Sequence[Matrix]) -> Products:
+        """Return the operations on some of the ``matrices``."""
+        return self._arithmetic.products(matrices) if matrices else Products([])
+
+    def _zeros(self, *shape: int) -> Tensor:
+        return torch.zeros(shape, dtype=torch.float32, device=self.device)
+
+    def _index_samples(self) -> None:
+        """Find the samples among the sides, and in a flat copy of all weights."""
+        places, values, start = [], [], 0
+        for number, member in enumerate(self.members):
+            rows, columns = member.sample()
+            first_row, first_column = self.sides.starts[2 * number : 2 * number + 2]
+            places.append([first_row + rows, first_column + columns])
+            workers = np.arange(self._workers)[:, None] * member.size
+            values.append(start + workers + member.sampled_values())
+            start += self._workers * member.size
+        self._sampled_places = start_copy_to_device(np.array(places), self.device)
+        self._sampled_weights = start_copy_to_device(np.stack(values, 1), self.device)
+        positions = np.stack([each.sampled_values() for each in self.members])
+        self._sampled_values = start_copy_to_device(positions, self.device)
+
+    # ------------------------------------------------------------------ a training pass
+
+    def shift(self, weights: list[Tensor], is_backward: bool, undo: ExitStack) -> None:
+        """Subtract the offsets from the members' weights, until ``undo`` is closed."""
+        shifted = [weights[number] for number in self.matrices]
+        saved: list[Tensor] = []
+        if is_backward:
+            flat, copies = _copies_of(weights)
+            self._weight_samples = flat.take(self._sampled_weights).float()
+            saved = [copies[number] for number in self.matrices]
+        elif shifted:
+            _, saved = _copies_of(shifted)
+        if shifted:
+            undo.callback(torch._foreach_copy_, shifted, saved)
+            torch._foreach_sub_(shifted, self.offsets_like(weights))
+        if self.checks_writes and not is_backward:
+            undo.callback(self._note_writes, weights, torch.stack(torch._foreach_norm(weights)))
+
+    def offsets_like(self, weights: Sequence[Tensor]) -> list[Tensor]:
+        """Return the offsets of the ``matrices``, in the shapes of the members' weights."""
+        return [each.offset.view(weights[number].shape) for number, each in self.matrices.items()]
+
+    def _note_writes(self, weights: list[Tensor], norms_before: Tensor) -> None:
+        self.written += (torch.stack(torch._foreach_norm(weights)) - norms_before).abs_() > 0
+
+    # ------------------------------------------------------------------ the end of a pass
+
+    def watch(self) -> None:
+        """Learn from the samples of the pass that has ended."""
+        rows, columns = self.bases.smooth_scales[self._sampled_places].unbind(1)
+        scales = (rows[:, :, None] * columns[:, None]).flatten(1)
+        weights, self._weight_samples = self._weight_samples, None
+        self.response.add(Samples(self.own_samples, self.mean_samples, weights, scales))
+        self.own_samples.zero_()  # for a member that the next pass does not exchange
+        self.mean_samples.zero_()
+        self.passes += 1
+        self.missed += weights is None
+        self.checks_writes = self.is_exchanged = False
+
+    def take_measures(self) -> Tensor:
+        """Return each worker's ``Measures`` of the members, and then whether they were written."""
+        residuals = torch.zeros_like(self.own_samples)
+        for number, each in self.matrices.items():
+            residuals[:, number] = each.residual.flatten(1)[:, self._sampled_values[number]]
+        self.checks_writes = True
+        measures = self.response.take_measures(residuals)
+        return torch.cat([measures, self.written.expand(self._workers, 1, -1)], 1)
+
+    def follow_ranks(self, loaded: Callable[[str], Tensor | None]) -> None:
+        """Give the members the ranks of the control. One that leaves factors drops its residual."""
+        ranks = self.control.ranks
+        earlier, self.matrices = self.matrices, {}
+        for number, rank in enumerate(ranks):
+            if rank:
+                matrix = earlier.get(number) or self._new_matrix(number, loaded)
+                self.matrices[number] = matrix._replace(rank=rank)
+        self._products = self.products(list(self.matrices.values()))
+        most = max(ranks)
+        of_sides = start_copy_to_device(np.repeat(ranks, 2), self.device)
+        of_places = self.sides.spread(of_sides).repeat_interleave(CHUNK)
+        is_used = torch.arange(most, device=self.device)[:, None] < of_places
+        resized = pad(self.mean_factors, (0, 0, 0, most - len(self.mean_factors)))
+        self.mean_factors = torch.where(is_used, resized, 0.0)
+        self.own_factors = self._zeros(self._workers, most, self.sides.length)
+
+    def _new_matrix(self, number: int, loaded: Callable[[str], Tensor | None]) -> Matrix:
+        member = self.members[number]
+        residual = self._zeros(self._workers, member.height, member.width)
+        saved = loaded(member.gradient.name)
+        if saved is not None and saved.shape == residual.shape:
+            residual.copy_(saved)
+        offset = torch.zeros_like(residual, dtype=self.dtype)
+        return Matrix(0, self.sides.rows(number), self.sides.columns(number), residual, offset)
+
+    def prepare_next_pass(self) -> None:
+        """Make the bases and the offsets of the next pass."""
+        if not self.matrices:
+            return
+        self.bases.follow(self.mean_factors)
+        response = self.response
+        reach = response.reach * response.gain
+        of_matrices = torch.stack([response.kept, reach, response.is_adaptive.float()])
+        of_chunks = of_matrices.index_select(2, self.sides.of_chunk // 2)
+        kept, reach, is_adaptive = of_chunks.repeat_interleave(CHUNK, 2)
+        divisors = torch.where(is_adaptive > 0, self.bases.smooth_scales, 1.0)
+        self._products.look_ahead(kept, reach.sqrt_().div_(divisors), SMOOTHING)
+
+    # ------------------------------------------------------------------ checkpoints
+
+    def residuals(self) -> Mapping[str, Any]:
+        """Return the residuals by name."""
+        members = self.members
+        return {members[i].gradient.name: each.residual for i, each in self.matrices.items()}
+
+
+def _copies_of(weights: list[Tensor]) -> tuple[Tensor, list[Tensor]]:
+    """Copy tensors of one dtype into a flat one; return that, and a view of it for each."""
+    sizes = [each.numel() for each in weights]
+    flat = weights[0].new_empty(sum(sizes))
+    parts = flat.split_with_sizes(sizes)
+    views = [part.view(each.shape) for part, each in zip(parts, weights, strict=True)]
+    torch._foreach_copy_(views, weights)
+    return flat, views

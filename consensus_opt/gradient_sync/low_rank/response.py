@@ -1,0 +1,165 @@
+"""Learns from a sample of each matrix how the optimizer responds to its gradient.
+
+Nothing reads the optimizer's state or its settings, so any optimizer is served, and clipping and a
+loss scale are part of the response. The move of the weights is fitted by least squares as::
+
+    move = (a * gradient + b * moving average of the gradients) / divisor
+
+The *reach* ``a + b`` is how far one unit of gradient moves a weight in the end. The divisor is 1,
+as under SGD, or the scale of the weight's row and column, as under Adam, whichever fits better.
+
+Tensors have the shape ``(workers, matrices, ...)``, and the host never reads one in a step.
+"""
+
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+SAMPLE_SIDE = 32
+"""The sample of a matrix is a grid of so many rows and columns."""
+AVERAGE_RATE = 0.1
+"""The weight of the latest gradient in their moving average, as in the usual momentum."""
+FIT_RATE = 0.2
+"""The weight of the latest step in the fit, which has to follow a warm-up."""
+MAX_REACH = 8.0
+"""No gradient is taken to move a weight further, in the end, than so many steps do."""
+SPIKE = 16.0
+"""A gradient is a spike if its square exceeds the usual one by this factor."""
+RIDGE = 1.001
+_TINY = 1e-37
+
+
+class Samples(NamedTuple):
+    """The sampled values of one pass; ``weights`` is None if the pass had no offsets."""
+
+    own: Tensor
+    mean: Tensor
+    weights: Tensor | None
+    scales: Tensor
+
+
+class Measures(NamedTuple):
+    """What a worker has measured of each matrix in some passes.
+
+    Attributes:
+        lag: The square of the residual over that of a gradient, so the steps for which gradients
+            wait if they are mostly noise.
+        distance: The square of the move that the residual will cause, relative to the weights.
+        step: The same for one gradient.
+        steady: The share of the worker's deviation from the mean gradient that persists.
+        updated: The share of the passes after which the weights went down their gradient.
+        masked: The share of the values that had no gradient, although their row and column had.
+    """
+
+    lag: Tensor
+    distance: Tensor
+    step: Tensor
+    steady: Tensor
+    updated: Tensor
+    masked: Tensor
+
+
+class Response:
+    """The fit for so many workers and matrices.
+
+    Attributes:
+        reach: That of each matrix.
+        is_adaptive: Whether its divisor is the scale.
+        kept: The share of the residual to keep. It is below 1 after a spike: the script clips or
+            skips that, so its remainder must not leak into later steps.
+    """
+
+    def __init__(self, workers: int, matrices: int, device: torch.device) -> None:
+        self.reach = torch.zeros(workers, matrices, dtype=torch.float32, device=device)
+        self.is_adaptive = self.reach.bool()
+        self.kept = self.reach + 1
+        self._usual = self.reach.clone()  # the square of the worker's scaled gradient
+        self._products = self.reach.new_zeros(workers, matrices, 5, 5)
+        self._average = self.reach.new_zeros(workers, matrices, SAMPLE_SIDE**2)
+        self._last: Samples | None = None
+        self._sums = self.reach.new_zeros(3, *self._average.shape)
+        self._updates = self.reach.clone()
+        self._passes = 0
+        self._moves = 0
+
+    @property
+    def gain(self) -> Tensor:
+        """The share of its residual by which a worker looks ahead.
+
+        A worker's residual only estimates the mean one. It does so the worse, the less of the
+        workers' gradients survives their averaging, which with n workers and noise is ``1 / n``.
+        """
+        surviving = self._products[..., 2, 2] / self._usual.clamp(min=_TINY)
+        return surviving.mul_(2).sqrt_().clamp_(max=1)
+
+    def add(self, samples: Samples) -> None:
+        """Take the samples of a pass."""
+        gradients = torch.stack([samples.own, samples.mean]).nan_to_num_(0.0, 0.0, 0.0)
+        squares = gradients.div(samples.scales).square_().sum(-1).nan_to_num_()
+        most = torch.where(self._usual > 0, SPIKE * self._usual, squares)
+        kept = (most / squares).nan_to_num_(1.0).clamp_(max=1)
+        usual = self._usual.lerp(squares[0] * kept[0], FIT_RATE)
+        self._usual = torch.where(self._usual > 0, usual, squares[0])
+        own, mean = gradients.mul_(kept.sqrt_()[..., None])
+        self.kept = kept[0]
+
+        deviation = own - mean
+        self._sums += torch.stack([own.square(), deviation.square(), deviation])
+        self._passes += 1
+        last, self._last = self._last, samples._replace(own=own, mean=mean)
+        if last is None:
+            return
+        self._average.lerp_(last.mean, AVERAGE_RATE)
+        if last.weights is not None and samples.weights is not None:
+            self._fit(last, (last.weights - samples.weights).nan_to_num_(0.0, 0.0, 0.0))
+
+    def _fit(self, last: Samples, move: Tensor) -> None:
+        plain = torch.stack([last.mean, self._average], -2)
+        terms = torch.cat([plain, plain / last.scales.unsqueeze(-2), move.unsqueeze(-2)], -2)
+        latest = terms @ terms.mT
+        self._products.lerp_(latest.nan_to_num_(0.0, 0.0, 0.0), FIT_RATE)
+        descends = latest[..., 4, 2:4].amax(-1) > 0
+        is_empty = ~last.mean.any(-1)  # as in the pass that finds a matrix's first bases
+        self._updates += (descends | is_empty) & last.own.any(-1)
+        self._moves += 1
+
+        # The last axis has both divisors. x is the gradient, y its average, and d the move.
+        squares = self._products.diagonal(0, -2, -1).mul(RIDGE).add_(_TINY)
+        xx, yy, dd = squares[..., 0:4:2], squares[..., 1:4:2], squares[..., 4:]
+        xy = self._products.diagonal(1, -2, -1)[..., ::2]
+        xd, yd = self._products[..., 4, 0:4:2], self._products[..., 4, 1:4:2]
+        slope = xy / xx
+        b = (yd - slope * xd) / (yy - slope * xy)
+        a = xd / xx - b * slope
+        explained = a * xd + b * yd
+        reach = torch.minimum(a + b, MAX_REACH * (dd / xx).sqrt_()).nan_to_num_(0.0, 0.0, 0.0)
+        self.is_adaptive = explained[..., 1] > explained[..., 0]
+        self.reach = torch.where(self.is_adaptive, reach[..., 1], reach[..., 0]).clamp_(min=0)
+
+    def take_measures(self, residuals: Tensor) -> Tensor:
+        """Return the stacked ``Measures`` since the last call, given the residuals' samples."""
+        assert self._last is not None
+        scales, weights = self._last.scales, self._last.weights
+        squares, deviations, drift = self._sums / self._passes
+        reach = self.reach[..., None] / torch.where(self.is_adaptive[..., None], scales, 1.0)
+        size = torch.nan if weights is None else weights.square().sum(-1)
+
+        def total(values: Tensor) -> Tensor:
+            return (values / scales.square()).sum(-1)
+
+        aligned = total(drift.square()) / total(deviations)  # 1 / passes for noise
+        grid = (squares > 0).unflatten(-1, (SAMPLE_SIDE, SAMPLE_SIDE))
+        is_live = grid.any(-1, keepdim=True) & grid.any(-2, keepdim=True)
+        measures = Measures(
+            lag=total(residuals.square()) / total(squares),
+            distance=(reach * residuals).square_().sum(-1) / size,
+            step=(reach * squares.sqrt()).square_().sum(-1) / size,
+            steady=(aligned * self._passes - 1) / max(self._passes - 1, 1),
+            updated=self._updates / max(self._moves, 1),
+            masked=(is_live & ~grid).sum((-2, -1)) / is_live.sum((-2, -1)),
+        )
+        self._sums.zero_()
+        self._updates.zero_()
+        self._passes = self._moves = 0
+        return torch.stack(measures, 1)

@@ -1,0 +1,29 @@
+"""The settings of ``low_rank_gradients()``; ``gradient_sync/low_rank/`` carries them out."""
+
+from dataclasses import dataclass
+
+from consensus_opt.errors import integer_field, positive
+
+
+@dataclass(frozen=True)
+class LowRank:
+    """The control of ``low_rank_gradients()``, which explains its arguments."""
+
+    tolerance: float = 1.0
+    share: float | None = None
+    max_bytes: int | None = None
+
+    def __post_init__(self) -> None:
+        tolerance = positive(self.tolerance, "tolerance", "low_rank_gradients(tolerance=2)")
+        object.__setattr__(self, "tolerance", tolerance)
+        if self.max_bytes is not None:
+            integer_field(self, "max_bytes", "low_rank_gradients(max_bytes=1_000_000)")
+        if self.share is None:
+            return
+        share = positive(self.share, "share", "low_rank_gradients(share=0.125)")
+        object.__setattr__(self, "share", share)
+        if self.tolerance != 1:
+            raise ValueError(
+                f"tolerance is {self.tolerance:g}, a factor on the default target, which share= "
+                f"replaces; write low_rank_gradients(tolerance={self.tolerance:g}) alone"
+            )
