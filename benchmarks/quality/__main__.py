@@ -21,6 +21,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parse(arguments)
     wanted = rows.chosen(options.tasks, options.workers, options.methods)
     runs = store.read(options.json)
+    if options.factors:
+        wanted = [row for row in rows.FACTOR_ROWS if row.task in options.tasks]
+        wanted = [row for row in wanted if row.workers in (options.workers or [row.workers])]
+        runs = store.extend(options, train, rows.missing(runs, wanted, options.seeds), _LINE)
+        print(tables.of_factors(runs, options.seeds))
+        return
     calls = rows.missing(runs, wanted, options.seeds)
     if options.ablations:
         ablated = [row for row in rows.ABLATED_ROWS if row.task in options.tasks]
@@ -49,6 +55,7 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     add("--seeds", nargs="+", type=int, default=rows.SEEDS, help="that are run and shown")
     add("--methods", nargs="+", type=_method, default=[], help='further ones, as "local_sgd(4)"')
     add("--ablations", action="store_true", help="run those of the default rule instead")
+    add("--factors", action="store_true", help="run those of low_rank_gradients() instead")
     add("--real", action="store_true", help="run on real ranks too, in namespaces; needs root")
     options = store.parse(parser, arguments)
     if not options.kept and (reason := next(obstacles(options), None)):

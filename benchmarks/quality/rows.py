@@ -9,6 +9,7 @@ from benchmarks.quality.runs import (
     AUTO,
     DDP,
     EIGHT_BITS,
+    FACTORS,
     FOUR_BITS,
     LINE,
     LOW_RANK,
@@ -84,6 +85,8 @@ LOW_RANK_ROWS = tuple(
 )
 UNTUNED_WORKERS = 2, 8
 UNTUNED_ROWS = tuple(Row(task, n, (AUTO,)) for task in UNTUNED for n in UNTUNED_WORKERS)
+FACTOR_TASKS = (*dict.fromkeys(row.task for row in QUANTIZED_ROWS), *UNTUNED)
+FACTOR_ROWS = tuple(Row(task, n, (FACTORS,)) for task in FACTOR_TASKS for n in UNTUNED_WORKERS)
 
 
 def chosen(tasks: Sequence[str], workers: Sequence[int], methods: Sequence[str]) -> list[Row]:

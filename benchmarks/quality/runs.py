@@ -26,6 +26,7 @@ from consensus_opt.patching import patched
 DDP, LINE = "DDP", "controlled_streaming()"
 FOUR_BITS, EIGHT_BITS = "quantized_gradients()", "quantized_gradients(bits=8)"
 TWO_BITS = "quantized_gradients(bits=2)"
+FACTORS = "low_rank_gradients()"
 AUTO = "auto(link=30)"
 LOW_RANK = 'controlled_streaming(compress="low_rank", share=0.125)'
 _SEEDS_APART = 100

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Sequence
+from itertools import chain
 from statistics import fmean
 from typing import NamedTuple
 
@@ -11,6 +12,7 @@ from benchmarks.quality import ablations
 from benchmarks.quality.rows import (
     ABLATED_ROWS,
     AUTO_ROWS,
+    FACTOR_TASKS,
     LOW_RANK_ROWS,
     ROWS,
     SEEDS,
@@ -19,6 +21,7 @@ from benchmarks.quality.rows import (
 from benchmarks.quality.runs import (
     AUTO,
     DDP,
+    FACTORS,
     FOUR_BITS,
     LINE,
     LOW_RANK,
@@ -124,6 +127,18 @@ def of_low_rank(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
         if pairs := paired(runs, seeds, task, workers, LOW_RANK, real=False):
             rows.append([_name(task), _gap(pairs), fraction(pairs), str(len(pairs))])
     return report.markdown(["task", f"`{LOW_RANK}` - DDP", "bytes", "seeds"], rows)
+
+
+def of_factors(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
+    """Return the gap to DDP and the bytes of low-rank gradients, for the tasks that have run."""
+    rows = []
+    for task in FACTOR_TASKS:
+        found = [paired(runs, seeds, task, n, FACTORS, real=False) for n in UNTUNED_WORKERS]
+        if any(found):
+            cells = ((_counted(pairs, seeds), _traffic(pairs)) for pairs in found)
+            rows.append([task, *chain(*cells)])
+    headings = ((f"{n} workers: loss - DDP's", "bytes") for n in UNTUNED_WORKERS)
+    return report.markdown(["task", *chain(*headings)], rows)
 
 
 def _choices(run: Run) -> str:

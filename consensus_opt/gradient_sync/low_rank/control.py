@@ -30,7 +30,7 @@ MIN_LAG = 1.0
 """However large the steps are, a gradient may wait so long, since momentum delays it by more."""
 MAX_LAG = 16.0
 """However small the steps are, no gradient waits longer, before ``tolerance``."""
-EARLY_LAG = 0.1
+EARLY_LAG = 0.02
 """Nor does it wait for more than this share of the steps so far."""
 MAX_DRIFT = 0.25
 """The most that a steady deviation of a worker may add to its residual, relative to the noise."""
@@ -53,7 +53,7 @@ class Obstacle(Enum):
         "their weights do not follow each exchanged gradient, as with unused parameters, rare "
         "rows, SAM or a GAN; if the script accumulates gradients under DDP, use no_sync()"
     )
-    MASKED = "their gradients are masked, and factors would fill in the zeros"
+    MASKED = "their weights or gradients are masked, and factors would fill in the zeros"
     DATA_DIFFER = "the workers' data differ"
 
 

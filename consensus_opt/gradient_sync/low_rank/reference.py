@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from consensus_opt.compression.gradients.low_rank.bases import SCALE_FLOOR, SCALE_RATE
+from consensus_opt.compression.gradients.low_rank.bases import SCALE_FLOOR, SCALE_RATE, SENT_SHARE
 from consensus_opt.gradient_sync.low_rank.group import SMOOTHING
 
 
@@ -59,9 +59,9 @@ class Reference:
             wanted = (residual + gradient) / scales
             left = wanted
             for vector in self.columns.basis:
-                left = left - torch.outer(left @ vector, vector)
+                left = left - SENT_SHARE * torch.outer(left @ vector, vector)
             for vector in self.rows.basis:
-                left = left - torch.outer(vector, vector @ left)
+                left = left - SENT_SHARE * torch.outer(vector, vector @ left)
             residual.copy_(left * scales)
             sent.append((wanted - left) * scales)
         return torch.stack(sent).mean(0)

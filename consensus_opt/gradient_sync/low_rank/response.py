@@ -49,7 +49,8 @@ class Measures(NamedTuple):
         step: The same for one gradient.
         steady: The share of the worker's deviation from the mean gradient that persists.
         updated: The share of the passes after which the weights went down their gradient.
-        masked: The share of the values that had no gradient, although their row and column had.
+        masked: The share of the weights that are zero or had no gradient, among those whose row
+            and column had one.
     """
 
     lag: Tensor
@@ -151,13 +152,14 @@ class Response:
         aligned = total(drift.square()) / total(deviations)  # 1 / passes for noise
         grid = (squares > 0).unflatten(-1, (SAMPLE_SIDE, SAMPLE_SIDE))
         is_live = grid.any(-1, keepdim=True) & grid.any(-2, keepdim=True)
+        is_hole = ~grid if weights is None else ~grid | (weights == 0).view_as(grid)
         measures = Measures(
             lag=total(residuals.square()) / total(squares),
             distance=(reach * residuals).square_().sum(-1) / size,
             step=(reach * squares.sqrt()).square_().sum(-1) / size,
             steady=(aligned * self._passes - 1) / max(self._passes - 1, 1),
             updated=self._updates / max(self._moves, 1),
-            masked=(is_live & ~grid).sum((-2, -1)) / is_live.sum((-2, -1)),
+            masked=(is_live & is_hole).sum((-2, -1)) / is_live.sum((-2, -1)),
         )
         self._sums.zero_()
         self._updates.zero_()

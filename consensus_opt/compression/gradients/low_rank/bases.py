@@ -28,6 +28,12 @@ SCALE_RATE = 0.05
 """The weight of the latest step in the mean square of a row or a column."""
 SCALE_FLOOR = 0.03
 """It is added to that mean square, which is 1 on average, so that no row is magnified unduly."""
+SENT_SHARE = 0.86
+"""The share of its projection that a worker sends; the rest stays in the residual.
+
+Gradients that have waited arrive in bursts, and rounding adds noise. With whole projections the
+square of the mean would be a tenth above the true gradient's, which slows Adam and trips limits.
+"""
 DEPENDENT = 2.0**-10
 """A vector is dropped if less of its squared length lies outside of the earlier vectors."""
 _TINY = 1e-30
@@ -87,7 +93,7 @@ class Bases:
         basis = self._rounded(self._combined(self._eliminate(grams), integers), LEVELS)
         lengths = sides.spread(sides.sum(basis.square().sum(2, keepdim=True).long())).float()
         probes = in_chunks(self._signs[: len(factors)])
-        projectors = torch.where(lengths > 0, basis / lengths, probes)
+        projectors = torch.where(lengths > 0, basis * SENT_SHARE / lengths, probes)
         self.vectors = in_vectors(basis).mul_(self.scales).contiguous()
         self.projectors = in_vectors(projectors).div_(self.scales).contiguous()
 

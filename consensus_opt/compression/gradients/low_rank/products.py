@@ -8,8 +8,8 @@ columns, a worker sends the factors ``A`` and ``B``::
     B  = E^T U      E <- E - U B^T
 
 All ranks then use ``mean(A) V^T + U mean(B)^T`` as the gradient. These formulas leave out the
-scales, and take the vectors to have a length of 1. Residuals and offsets have a first axis for the
-workers of this process.
+scales and ``SENT_SHARE``, and take the vectors to have a length of 1. Residuals and offsets have a
+first axis for the workers of this process.
 """
 
 from collections.abc import Sequence
