@@ -10,6 +10,7 @@ nav:
       - Let the job choose: methods/auto.md
       - Choose by hand: choosing.md
       - Quantized gradients: methods/quantized.md
+      - Low-rank gradients: methods/low_rank.md
       - Controlled streaming: methods/streaming.md
       - Low bandwidth and high latency: methods/far_links.md
       - Consensus control and gossip: methods/gossip.md

@@ -8,6 +8,7 @@ Related work: Markov et al., "CGX", Middleware 2022; Jia et al., "SDP4Bit", Neur
 """
 
 import json
+import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -259,10 +260,10 @@ class Exchange:
         """Return the fields of a step's record that only this kind of exchange has."""
         return {}
 
-    def say(self, text: str) -> None:
+    def say(self, text: str, level: int = logging.INFO) -> None:
         """Write a line to the log on the first rank."""
         if not (self.place.worker or self.place.rank or self.shards.rank):
-            LOG.info("consensus_opt: %s", text)
+            LOG.log(level, "consensus_opt: %s", text)
 
     def start_gather(self, own: Tensor, rows: Tensor) -> Pending:
         """Start to all-gather a few CPU values between the workers, behind the started buckets."""

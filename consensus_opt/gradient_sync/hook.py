@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from functools import cache
 from itertools import count
 from multiprocessing.util import Finalize
-from typing import Any, NamedTuple, cast
+from typing import Any, Literal, NamedTuple, cast
 from warnings import warn
 from weakref import WeakSet
 
@@ -185,7 +185,7 @@ class LowRankState(QuantizedState):
         *,
         tolerance: float = 1.0,
         share: float | None = None,
-        max_bytes: int | None = None,
+        max_bytes: int | Literal["link"] | None = None,
         replica_size: ReplicaSize = None,
         check_identical: bool = True,
     ) -> None:

@@ -310,6 +310,8 @@ class GradientSteps(Keeper):
 
     def _average_stacked(self) -> None:
         """Average the gradients of stacked workers, each parameter as a bucket of its own."""
+        if self.context.method.low_rank is not None and not self.exchange.count:
+            self.exchange.say("Stacked workers cannot look ahead, so gradients travel in 4 bits.")
         for name, parameter in self.context.inventory.shared().items():
             if parameter.grad is None:
                 continue

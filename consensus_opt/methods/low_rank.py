@@ -1,6 +1,7 @@
 """The settings of ``low_rank_gradients()``; ``gradient_sync/low_rank/`` carries them out."""
 
 from dataclasses import dataclass
+from typing import Literal
 
 from consensus_opt.errors import integer_field, positive
 
@@ -11,13 +12,14 @@ class LowRank:
 
     tolerance: float = 1.0
     share: float | None = None
-    max_bytes: int | None = None
+    max_bytes: int | Literal["link"] | None = None
 
     def __post_init__(self) -> None:
         tolerance = positive(self.tolerance, "tolerance", "low_rank_gradients(tolerance=2)")
         object.__setattr__(self, "tolerance", tolerance)
-        if self.max_bytes is not None:
-            integer_field(self, "max_bytes", "low_rank_gradients(max_bytes=1_000_000)")
+        if self.max_bytes not in (None, "link"):
+            either = 'low_rank_gradients(max_bytes=1_000_000), or max_bytes="link"'
+            integer_field(self, "max_bytes", either)
         if self.share is None:
             return
         share = positive(self.share, "share", "low_rank_gradients(share=0.125)")

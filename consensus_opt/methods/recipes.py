@@ -171,7 +171,7 @@ def low_rank_gradients(
     *,
     tolerance: float = 1.0,
     share: float | None = None,
-    max_bytes: int | None = None,
+    max_bytes: int | Literal["link"] | None = None,
     check_identical: bool = True,
 ) -> Method:
     """Keep the workers identical, as DDP does, and send thin factors of their gradients.
@@ -183,8 +183,9 @@ def low_rank_gradients(
         tolerance: A factor on the default target. Above 1, steps send less, and the loss rises.
         share: Turn control off, and let the factors of each matrix take this fraction of the bytes
             of its signs. So ``share=1 / 8`` sends about 1/256 of DDP's bytes in fp32.
-        max_bytes: Cap on the payload that a worker sends per step. It lowers the ranks, down to 1,
-            and warns if that keeps the distance above the target.
+        max_bytes: Cap on the payload that a worker sends per step; "link" measures what the link
+            can hide behind a step. It lowers the ranks, down to 1, and warns if that keeps the
+            distance above the target. Whatever has to travel in 4 bits still does.
         check_identical: As for :func:`quantized_gradients`.
     """
     low_rank = LowRank(tolerance, share, max_bytes)

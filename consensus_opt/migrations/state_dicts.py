@@ -68,6 +68,7 @@ UPGRADES: dict[int, Callable[[Saved], Saved]] = {
     14: _from_14,
     15: dict,  # 16 may name the method
     16: dict,  # 17 may hold sketches of gradients, and names no module (see descriptions.py)
+    17: dict,  # 18 may hold the residuals of low-rank gradients, and name their settings
 }
 """From each version to the next."""
 VERSION = max(UPGRADES) + 1

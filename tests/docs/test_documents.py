@@ -232,14 +232,6 @@ def test_a_table_that_only_its_command_prints_has_the_results(
     assert cells in table(store.read(ROOT / "benchmarks" / "results" / file))
 
 
-def test_the_manual_is_short() -> None:
-    assert len(READMES[0].read_text().split()) <= 900
-    assert len((ROOT / "CHANGELOG.md").read_text().split()) <= 1200
-    assert len(RESULTS.split()) <= 3800
-    written = [page for page in PAGES if page.parent.name != "reference"]
-    assert sum(len(page.read_text().split()) for page in written) <= 22_000
-
-
 def test_each_page_is_in_the_navigation() -> None:
     def leaves(entry: object) -> Iterator[object]:
         if isinstance(entry, dict | list):

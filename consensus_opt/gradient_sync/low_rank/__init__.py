@@ -11,6 +11,7 @@ plain loops. In the order of a step:
 - ``group``: the state of the matrices, which moves on at the end of each backward pass.
 - ``response``: learns from a sample of the weights how far the optimizer moves them.
 - ``control``: chooses the rank of each matrix from what ``decisions`` has gathered of all workers.
+- ``link``: measures the link, if the budget of bytes is to follow it.
 
 The arithmetic is in ``compression/gradients/low_rank/``.
 """

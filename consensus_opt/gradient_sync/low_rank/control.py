@@ -32,9 +32,11 @@ MAX_LAG = 16.0
 """However small the steps are, no gradient waits longer, before ``tolerance``."""
 EARLY_LAG = 0.02
 """Nor does it wait for more than this share of the steps so far."""
-MAX_DRIFT = 0.25
+MAX_DRIFT = 0.1
 """The most that a steady deviation of a worker may add to its residual, relative to the noise."""
 MIN_UPDATED = 0.8
+MIN_EXPLAINED = 0.6
+"""Adam and SGD reach 0.9, and Muon, which loses by factors of any rank, stays below 0.5."""
 MAX_MASKED = 0.1
 FIRST_DECISION, LONGEST_WINDOW = 3, 32
 """The passes before the first decision, and the most passes between two."""
@@ -48,12 +50,13 @@ class Obstacle(Enum):
         "their gradients do not come from a call of a module in training mode that returns "
         "tensors; call model.train() and model(x), and compile the model rather than the step"
     )
-    WRITTEN = "the forward pass writes to their weights"
+    WRITTEN = "the forward pass writes to weights"
     NOT_UPDATED = (
         "their weights do not follow each exchanged gradient, as with unused parameters, rare "
         "rows, SAM or a GAN; if the script accumulates gradients under DDP, use no_sync()"
     )
     MASKED = "their weights or gradients are masked, and factors would fill in the zeros"
+    UNEXPLAINED = "the optimizer's steps do not follow from each weight's gradient, as with Muon"
     DATA_DIFFER = "the workers' data differ"
 
 
@@ -65,6 +68,7 @@ class Reading(NamedTuple):
     step: float
     steady: float
     updated: float
+    explained: float
     masked: float
     missed: float
     written: float
@@ -80,6 +84,8 @@ class Reading(NamedTuple):
             return Obstacle.NOT_UPDATED
         if self.masked > MAX_MASKED:
             return Obstacle.MASKED
+        if self.explained < MIN_EXPLAINED:
+            return Obstacle.UNEXPLAINED
         return Obstacle.DATA_DIFFER if self.steady > MAX_DRIFT else None
 
 

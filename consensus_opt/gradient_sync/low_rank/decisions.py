@@ -1,5 +1,6 @@
 """Brings the workers' measures of a group together, so that all ranks choose the same ranks."""
 
+import logging
 import math
 from collections import Counter
 from typing import TYPE_CHECKING
@@ -15,12 +16,15 @@ from consensus_opt.gradient_sync.low_rank.control import (
     window_after,
 )
 from consensus_opt.gradient_sync.low_rank.group import Group
+from consensus_opt.gradient_sync.low_rank.link import LinkBudget
 from consensus_opt.methods.low_rank import LowRank
 
 if TYPE_CHECKING:
     from consensus_opt.gradient_sync.low_rank.exchange import LowRankExchange
 
 _HOST = torch.device("cpu")
+_TOO_FAR = 2.0
+"""Under a budget, a distance of so many times the target gets a warning."""
 
 
 class Decisions:
@@ -38,7 +42,9 @@ class Decisions:
         self._due = FIRST_DECISION
         self._measures: HostCopy | None = None
         self._missed = 0.0
+        self._link = LinkBudget(self._across, self._of_all_ranks)
         self._said: set[Obstacle] = set()
+        self._has_warned = False
         self.has_missed = False
 
     @property
@@ -82,6 +88,8 @@ class Decisions:
         before = control.obstacles
         control.decide(readings, self._budget())
         self.has_missed = Obstacle.MISSED in control.obstacles
+        if control.is_limited and (control.distance or 0) > _TOO_FAR * (control.target or math.inf):
+            self._warn_of_limit()
         lasting = (now for now, then in zip(control.obstacles, before, strict=True) if now is then)
         for obstacle, count in Counter(filter(None, lasting)).items():
             if obstacle not in self._said:
@@ -91,6 +99,15 @@ class Decisions:
                     f"because {obstacle.value}."
                 )
 
+    def _warn_of_limit(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            self._exchange.say(
+                f"max_bytes={self._settings.max_bytes!r} keeps the consensus distance above its "
+                "target, so the model may end worse than DDP's; raise it, or leave it out.",
+                logging.WARNING,
+            )
+
     def _of_all_ranks(self, own: Tensor) -> Tensor:
         """Stack the measures of all ranks that hold these matrices."""
         exchange = self._exchange
@@ -98,19 +115,29 @@ class Decisions:
             return own
         with exchange.waiting(_HOST):
             of_node = exchange.inside.gather(own.flatten()).flatten()
-            rows = of_node.new_empty(exchange.place.workers, len(of_node))
-            exchange.start_gather(of_node, rows).wait()
-        return rows.view(-1, *own.shape[1:])
+        return self._across(of_node).view(-1, *own.shape[1:])
+
+    def _across(self, own: Tensor) -> Tensor:
+        rows = own.new_empty(self._exchange.place.workers, len(own))
+        with self._exchange.waiting(_HOST):
+            self._exchange.start_gather(own, rows).wait()
+        return rows
 
     def _budget(self) -> float:
-        """Return the bytes that the matrices of this group may take in a message."""
+        """Return the bytes that the matrices of this group may take in a message; collective."""
         exchange = self._exchange
-        if self._settings.max_bytes is None:
-            return math.inf
         workers = exchange.place.workers
-        of_shard = self._settings.max_bytes / exchange.shards.size * workers / (2 * workers - 2)
+        most = self._settings.max_bytes
+        if isinstance(most, int):
+            payload = most / exchange.shards.size
+        elif most is None or exchange.across.batch:
+            return math.inf
+        else:
+            of_rank = self._link.hidden_bytes(workers, exchange.checker.timer.busy)
+            payload = of_rank * exchange.place.ranks
+        message = payload * workers / (2 * workers - 2)  # as in a ring all-reduce
         sizes = {each: sum(member.size for member in each.members) for each in exchange.groups}
-        return (of_shard - exchange.other_bytes) * sizes[self._group] / sum(sizes.values())
+        return (message - exchange.other_bytes) * sizes[self._group] / sum(sizes.values())
 
 
 def _mean(values: list[float]) -> float:

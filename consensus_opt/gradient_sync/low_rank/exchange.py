@@ -130,10 +130,13 @@ class LowRankExchange(Exchange):
         with ExitStack() as undo:
             undo.callback(self.storage.after_write)
             with torch.inference_mode(False), torch.no_grad(), without_autocast():
-                for group in self._groups:
+                groups = [each for each in self._groups if each.is_current(is_backward)]
+                for group in groups:
                     if (weights := self._weights(group)) is not None:
                         group.shift(weights, is_backward, undo)
-                for offset in self._shared:
+                        if group.checks_writes and not is_backward:
+                            group.watch_writes(weights, self._passes.frozen(), undo)
+                for offset in self._shared if groups else ():
                     undo.callback(offset.weights.copy_, offset.weights.clone())
                     offset.weights.sub_(offset.values)
             self.storage.after_write()
@@ -247,7 +250,7 @@ class LowRankExchange(Exchange):
             "distance": float(np.sqrt(np.mean([(each.distance or 0) ** 2 for each in measured]))),
             "distance_source": "sketch",
             "target": measured[0].target,
-            "limit": f"max_bytes={self._settings.max_bytes}" if is_limited else None,
+            "limit": f"max_bytes={self._settings.max_bytes!r}" if is_limited else None,
         }
 
     def save(self) -> dict[str, Any] | None:

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
+from consensus_opt.compression.checksums import checksum
 from consensus_opt.compression.gradients.low_rank.bases import MAX_SIDE, Bases
 from consensus_opt.compression.gradients.low_rank.products import Matrix, Products
 from consensus_opt.compression.gradients.low_rank.self_check import arithmetic_for
@@ -25,6 +26,7 @@ from consensus_opt.transports.tensors import start_copy_to_device
 
 SMOOTHING = 0.75
 """The decay with which an offset follows its residual, because momentum lags too."""
+_SPARE_PASSES = 2
 
 
 class Member(NamedTuple):
@@ -105,7 +107,7 @@ class Group:
         self._arithmetic = arithmetic_for(device, dtype, workers)
         self.bases = Bases(self.sides, self._arithmetic.eliminate)
         self.control = Control(settings, shapes)
-        self.response = Response(workers, len(members), self.device)
+        self.response = Response(workers, len(members), dtype, device)
         self.matrices: dict[int, Matrix] = {}
         self._products = Products([])
         self.mean_factors = self._zeros(0, self.sides.length)
@@ -113,6 +115,8 @@ class Group:
         self.own_samples, self.mean_samples = self._zeros(2, workers, len(members), SAMPLE_SIDE**2)
         self._weight_samples: Tensor | None = None
         self.passes = self.missed = 0
+        self._unexchanged = 0  # the backward passes since the last exchange
+        self._accumulated = 0  # the most of them that an exchange has had
         self.written = self._zeros(len(members))
         self.checks_writes = True
         self._index_samples()
@@ -141,6 +145,14 @@ class Group:
 
     # ------------------------------------------------------------------ a training pass
 
+    def is_current(self, is_backward: bool) -> bool:
+        """Count a pass, and tell whether it takes the offsets.
+
+        Long after their last exchange it does not: the script has gone on with another optimizer.
+        """
+        self._unexchanged += is_backward
+        return self._unexchanged <= 2 * self._accumulated + _SPARE_PASSES
+
     def shift(self, weights: list[Tensor], is_backward: bool, undo: ExitStack) -> None:
         """Subtract the offsets from the members' weights, until ``undo`` is closed."""
         shifted = [weights[number] for number in self.matrices]
@@ -154,15 +166,27 @@ class Group:
         if shifted:
             undo.callback(torch._foreach_copy_, shifted, saved)
             torch._foreach_sub_(shifted, self.offsets_like(weights))
-        if self.checks_writes and not is_backward:
-            undo.callback(self._note_writes, weights, torch.stack(torch._foreach_norm(weights)))
 
     def offsets_like(self, weights: Sequence[Tensor]) -> list[Tensor]:
         """Return the offsets of the ``matrices``, in the shapes of the members' weights."""
         return [each.offset.view(weights[number].shape) for number, each in self.matrices.items()]
 
-    def _note_writes(self, weights: list[Tensor], norms_before: Tensor) -> None:
-        self.written += (torch.stack(torch._foreach_norm(weights)) - norms_before).abs_() > 0
+    def watch_writes(self, weights: list[Tensor], frozen: list[Tensor], undo: ExitStack) -> None:
+        """Note whether a forward pass, which ends with ``undo``, writes to weights.
+
+        A write to a member would be undone with its offset. One to a ``frozen`` parameter, as to a
+        momentum encoder, may carry the offsets of any member out of the pass.
+        """
+        norms = torch.stack(torch._foreach_norm(weights))
+        sums = list(map(checksum, frozen))
+
+        @torch.no_grad()
+        def compare() -> None:
+            self.written += (torch.stack(torch._foreach_norm(weights)) - norms).abs_() > 0
+            for parameter, before in zip(frozen, sums, strict=True):
+                self.written += (checksum(parameter) != before).to(self.device)
+
+        undo.callback(compare)
 
     # ------------------------------------------------------------------ the end of a pass
 
@@ -174,6 +198,8 @@ class Group:
         self.response.add(Samples(self.own_samples, self.mean_samples, weights, scales))
         self.own_samples.zero_()  # for a member that the next pass does not exchange
         self.mean_samples.zero_()
+        self._accumulated = max(self._accumulated, self._unexchanged)
+        self._unexchanged = 0
         self.passes += 1
         self.missed += weights is None
         self.checks_writes = self.is_exchanged = False

@@ -50,8 +50,19 @@ class Passes:
             self._depth += 1
         for outermost in _outermost_modules(parameters):
             for module in _entrances(outermost, self._depth):
-                if not any(each.module() is module for each in self._wrapped):
+                if not any(each.takes_calls_of(module) for each in self._wrapped):
                     self._wrapped.append(_Call(self, module))
+
+    def frozen(self) -> list[Tensor]:
+        """Return the plain parameters of the wrapped modules that get no gradient."""
+        modules = (module for each in self._wrapped if (module := each.module()) is not None)
+        parameters = dict.fromkeys(p for each in modules for p in each.parameters())
+        return [
+            p
+            for p in parameters
+            if type(p) is nn.Parameter and not p.requires_grad and p.is_floating_point()
+            if not hasattr(p, "ds_tensor")  # ZeRO-3 gathers and frees it in the pass
+        ]
 
     def remove(self) -> None:
         while self._wrapped:
@@ -107,6 +118,13 @@ class _Call:
         self._passes = ref(passes)
         self._earlier = vars(module).get(_CALL)
         vars(module)[_CALL] = self
+
+    def takes_calls_of(self, module: nn.Module) -> bool:
+        """Tell whether it does; a later ``module.compile()`` replaces it."""
+        call = vars(module).get(_CALL)
+        while isinstance(call, _Call) and call is not self:
+            call = call._earlier
+        return call is self
 
     def remove(self) -> None:
         module = self.module()

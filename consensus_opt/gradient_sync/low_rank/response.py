@@ -6,7 +6,9 @@ loss scale are part of the response. The move of the weights is fitted by least 
     move = (a * gradient + b * moving average of the gradients) / divisor
 
 The *reach* ``a + b`` is how far one unit of gradient moves a weight in the end. The divisor is 1,
-as under SGD, or the scale of the weight's row and column, as under Adam, whichever fits better.
+as under SGD, or the scale of the weight's row and column, as under Adam, whichever fits better. A
+third divisor, the usual size of each single gradient, would take too much memory for a whole matrix.
+It only tells whether the optimizer treats each weight by itself, which Muon does not.
 
 Tensors have the shape ``(workers, matrices, ...)``, and the host never reads one in a step.
 """
@@ -20,6 +22,8 @@ SAMPLE_SIDE = 32
 """The sample of a matrix is a grid of so many rows and columns."""
 AVERAGE_RATE = 0.1
 """The weight of the latest gradient in their moving average, as in the usual momentum."""
+SQUARES_RATE = 0.02
+"""The same for the average of their squares."""
 FIT_RATE = 0.2
 """The weight of the latest step in the fit, which has to follow a warm-up."""
 MAX_REACH = 8.0
@@ -49,6 +53,7 @@ class Measures(NamedTuple):
         step: The same for one gradient.
         steady: The share of the worker's deviation from the mean gradient that persists.
         updated: The share of the passes after which the weights went down their gradient.
+        explained: The share of the moves that the best fit and the weights' rounding explain.
         masked: The share of the weights that are zero or had no gradient, among those whose row
             and column had one.
     """
@@ -58,11 +63,12 @@ class Measures(NamedTuple):
     step: Tensor
     steady: Tensor
     updated: Tensor
+    explained: Tensor
     masked: Tensor
 
 
 class Response:
-    """The fit for so many workers and matrices.
+    """The fit for so many workers and matrices, whose weights have this dtype.
 
     Attributes:
         reach: That of each matrix.
@@ -71,13 +77,18 @@ class Response:
             skips that, so its remainder must not leak into later steps.
     """
 
-    def __init__(self, workers: int, matrices: int, device: torch.device) -> None:
+    def __init__(
+        self, workers: int, matrices: int, dtype: torch.dtype, device: torch.device
+    ) -> None:
+        self._rounding = torch.finfo(dtype).eps ** 2 / 12  # its share in the square of a weight
         self.reach = torch.zeros(workers, matrices, dtype=torch.float32, device=device)
         self.is_adaptive = self.reach.bool()
         self.kept = self.reach + 1
         self._usual = self.reach.clone()  # the square of the worker's scaled gradient
-        self._products = self.reach.new_zeros(workers, matrices, 5, 5)
+        self._products = self.reach.new_zeros(workers, matrices, 7, 7)
+        self._explained = self.reach.new_zeros(workers, matrices, 3)
         self._average = self.reach.new_zeros(workers, matrices, SAMPLE_SIDE**2)
+        self._squares = self._average.clone()
         self._last: Samples | None = None
         self._sums = self.reach.new_zeros(3, *self._average.shape)
         self._updates = self.reach.clone()
@@ -112,28 +123,31 @@ class Response:
         if last is None:
             return
         self._average.lerp_(last.mean, AVERAGE_RATE)
+        self._squares.lerp_(last.mean.square(), SQUARES_RATE)
         if last.weights is not None and samples.weights is not None:
             self._fit(last, (last.weights - samples.weights).nan_to_num_(0.0, 0.0, 0.0))
 
     def _fit(self, last: Samples, move: Tensor) -> None:
         plain = torch.stack([last.mean, self._average], -2)
-        terms = torch.cat([plain, plain / last.scales.unsqueeze(-2), move.unsqueeze(-2)], -2)
+        scaled = plain / last.scales.unsqueeze(-2)
+        normalized = plain * (self._squares + _TINY).rsqrt_().unsqueeze(-2)
+        terms = torch.cat([plain, scaled, normalized, move.unsqueeze(-2)], -2)
         latest = terms @ terms.mT
         self._products.lerp_(latest.nan_to_num_(0.0, 0.0, 0.0), FIT_RATE)
-        descends = latest[..., 4, 2:4].amax(-1) > 0
+        descends = latest[..., -1, 2:4].amax(-1) > 0
         is_empty = ~last.mean.any(-1)  # as in the pass that finds a matrix's first bases
         self._updates += (descends | is_empty) & last.own.any(-1)
         self._moves += 1
 
-        # The last axis has both divisors. x is the gradient, y its average, and d the move.
+        # The last axis has the divisors. x is the gradient, y its average, and d the move.
         squares = self._products.diagonal(0, -2, -1).mul(RIDGE).add_(_TINY)
-        xx, yy, dd = squares[..., 0:4:2], squares[..., 1:4:2], squares[..., 4:]
+        xx, yy, dd = squares[..., 0:-1:2], squares[..., 1:-1:2], squares[..., -1:]
         xy = self._products.diagonal(1, -2, -1)[..., ::2]
-        xd, yd = self._products[..., 4, 0:4:2], self._products[..., 4, 1:4:2]
+        xd, yd = self._products[..., -1, 0:-1:2], self._products[..., -1, 1:-1:2]
         slope = xy / xx
         b = (yd - slope * xd) / (yy - slope * xy)
         a = xd / xx - b * slope
-        explained = a * xd + b * yd
+        self._explained = explained = a * xd + b * yd
         reach = torch.minimum(a + b, MAX_REACH * (dd / xx).sqrt_()).nan_to_num_(0.0, 0.0, 0.0)
         self.is_adaptive = explained[..., 1] > explained[..., 0]
         self.reach = torch.where(self.is_adaptive, reach[..., 1], reach[..., 0]).clamp_(min=0)
@@ -159,6 +173,8 @@ class Response:
             step=(reach * squares.sqrt()).square_().sum(-1) / size,
             steady=(aligned * self._passes - 1) / max(self._passes - 1, 1),
             updated=self._updates / max(self._moves, 1),
+            explained=(self._explained.amax(-1) + self._rounding * size)
+            / self._products[..., -1, -1],
             masked=(is_live & is_hole).sum((-2, -1)) / is_live.sum((-2, -1)),
         )
         self._sums.zero_()

@@ -150,6 +150,20 @@ class Altered(nn.Module):
         return self.layers(x)
 
 
+class WithTeacher(nn.Module):
+    """The network, and a moving average of it that the forward pass updates, as in MoCo."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.student, self.teacher = network(), network().requires_grad_(False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        pairs = zip(self.teacher.parameters(), self.student.parameters(), strict=True)
+        for average, p in pairs if self.training else ():
+            average.data = average.data.lerp(p.data, 0.001)
+        return self.student(x)
+
+
 def with_network(rank: int, method: Any, make: Callable[[], nn.Module], **ddp: Any) -> Job:
     return Job(rank, method, make(), **ddp).train()
 
@@ -236,6 +250,7 @@ SCRIPTS: dict[str, tuple[Callable[[int, Any], Job], str]] = {
         "1 of 3 .* unused parameters",
     ),
     "written": (partial(with_network, make=partial(Altered, True)), "1 of 2 .* writes"),
+    "teacher": (partial(with_network, make=WithTeacher), "2 of 2 .* writes"),
     "eval mode": (in_eval_mode, r"2 of 2 .* model\.train\(\)"),
     "masked": (masked, "1 of 2 .* masked"),
     "own data": (own_data, "2 of 2 .* data differ"),
@@ -341,6 +356,20 @@ def test_offsets_exist_only_inside_training_passes_also_after_an_error() -> None
     assert torch.equal(*run_ranks(2, passes))
 
 
+def later_stage(rank: int) -> None:
+    net = Interruptible()
+    job = Job(rank, low_rank_gradients(), net).train(steps=12)
+    with job.model.no_sync():  # the method lives on, but gets no more gradients
+        for step in range(6):
+            job.loss(step).backward()
+    assert torch.equal(net.seen[-1], net.layers[0].weight)
+    assert not torch.equal(net.seen[-12], net.layers[0].weight)
+
+
+def test_offsets_end_soon_after_the_last_exchange() -> None:
+    assert run_ranks(2, later_stage) == [None, None]
+
+
 def hook_and_nodes(rank: int) -> list[Tensor]:
     found = []
     for size in 1, 2:
@@ -395,12 +424,13 @@ def settings(rank: int) -> dict[str, RoundRecord]:
         "strict": low_rank_gradients(tolerance=0.5),
         "share": low_rank_gradients(share=0.5),
         "budget": low_rank_gradients(max_bytes=1500),
+        "link": low_rank_gradients(max_bytes="link"),
     }
     return {name: Job(rank, each).train(steps=30).records[-1] for name, each in methods.items()}
 
 
 def test_tolerance_share_and_max_bytes_set_the_bytes_and_records_have_the_distance() -> None:
-    found, _ = run_ranks(2, settings)
+    found, others = run_ranks(2, settings)
     default = found["default"]
     assert 0 < default.distance < 1.5 * default.target
     assert default.limit is None
@@ -409,4 +439,5 @@ def test_tolerance_share_and_max_bytes_set_the_bytes_and_records_have_the_distan
     assert found["strict"].distance < default.distance
     assert found["share"].bytes_sent == pytest.approx(0.5 * 2 * WIDTH**2 / 8, rel=0.25)
     assert found["budget"].bytes_sent <= 1500
+    assert found["link"].bytes_sent == others["link"].bytes_sent
     assert found["budget"].limit == "max_bytes=1500"

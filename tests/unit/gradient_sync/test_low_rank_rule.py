@@ -16,7 +16,7 @@ from consensus_opt.compression.gradients.low_rank.products import Matrix, Produc
 from consensus_opt.compression.gradients.low_rank.sides import Sides
 from consensus_opt.gradient_sync.exchanges import exchange_for
 from consensus_opt.gradient_sync.layout import Gradient
-from consensus_opt.gradient_sync.low_rank.control import TARGET, Control, Reading
+from consensus_opt.gradient_sync.low_rank.control import TARGET, Control, Obstacle, Reading
 from consensus_opt.gradient_sync.low_rank.group import Group
 from consensus_opt.gradient_sync.low_rank.reference import Reference, Side
 from consensus_opt.methods.description.calls import as_call
@@ -88,7 +88,7 @@ def error(found: Tensor, expected: Tensor) -> float:
 @given(st.integers(2, 5), st.integers(60, 140), st.integers(60, 140), st.integers(0, 99))
 def test_a_step_is_that_of_the_reference(count: int, height: int, width: int, seed: int) -> None:
     make = partial(optim.Adam, lr=0.01) if seed % 2 else partial(optim.SGD, lr=0.1, momentum=0.9)
-    workers = Workers(count, (height, width), seed, make).train(7)
+    workers = Workers(count, (height, width), seed, make).train(15)
     for _ in range(4):
         matrix, before = workers.matrix, workers.weight.detach().clone()
         sides = workers.side(matrix.rows), workers.side(matrix.columns)
@@ -140,6 +140,23 @@ def test_the_gain_falls_with_the_number_of_workers(count: int) -> None:
     workers.sizes.fill_(1)
     gain = workers.train(40).group.response.gain
     assert float(gain.mean()) == pytest.approx(math.sqrt(2 / count), rel=0.15)
+
+
+def test_an_optimizer_that_mixes_the_weights_of_a_matrix_gets_four_bits() -> None:
+    def orthogonalizing(weights: Iterable[Tensor]) -> optim.Optimizer:
+        def before_step(optimizer: optim.Optimizer, *_: object) -> None:
+            (weight,) = optimizer.param_groups[0]["params"]
+            left, _, right = torch.linalg.svd(weight.grad)
+            weight.grad = left @ right
+
+        optimizer = SGD(weights)
+        optimizer.register_step_pre_hook(before_step)
+        return optimizer
+
+    workers = Workers(2, (96, 96), make=orthogonalizing)
+    for _ in range(20):
+        workers.step(workers.noise()[..., :8] @ workers.noise()[:, :8])
+    assert workers.group.control.obstacles == [Obstacle.UNEXPLAINED]
 
 
 def test_rows_and_columns_without_a_gradient_stay_exactly_zero() -> None:
@@ -198,7 +215,7 @@ def rank_for(step: float, shape: tuple[int, int] = (1024, 1024), **others: float
     control = Control(LowRank(), [shape])
     for _ in range(12):
         lag = 256 / control.ranks[0] - 0.5 if control.ranks[0] else 0.0
-        reading = Reading(lag, lag * step**2, step**2, 0.0, 1.0, 0.0, 0.0, 0.0, 1000.0)
+        reading = Reading(lag, lag * step**2, step**2, 0.0, 1.0, 1.0, 0.0, 0.0, 0.0, 1000.0)
         control.decide([reading._replace(**others)], math.inf)
     return control.ranks[0]
 
@@ -207,8 +224,8 @@ def test_control_sends_just_enough_to_hold_the_distance() -> None:
     assert rank_for(TARGET / math.sqrt(7.5)) == 32
     assert rank_for(TARGET / math.sqrt(3.5)) == 64
     assert rank_for(1e-6) == 16  # the lag has a limit of its own
-    assert rank_for(1e-6, age=25) == 64
-    assert rank_for(1e-6, steady=0.07) == 64
+    assert rank_for(1e-6, age=125) == 64
+    assert rank_for(1e-6, steady=0.028) == 64
     assert rank_for(1e-6, steady=0.5) == 0
     assert rank_for(1e-6, shape=(1024, 8)) == 0
 
