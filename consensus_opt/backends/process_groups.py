@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
+from consensus_opt.backends import departures
 from consensus_opt.backends.launcher import local_rank, local_size
 from consensus_opt.errors import TIMEOUT, PeerError
 from consensus_opt.patching import patched, require
@@ -70,7 +71,7 @@ def make(
         The group, and a PrefixStore that is private to it.
 
     Raises:
-        PeerError: If a rank does not arrive within ``timeout`` seconds.
+        PeerError: If a rank does not arrive within ``timeout`` seconds, or has left the job.
     """
     require("torch", _TORCH, "_world.pg_map _process_group_name _abort_process_group")
     like = like or dist.group.WORLD
@@ -78,7 +79,11 @@ def make(
     timeout = job_timeout(like) if timeout is None else timeout
     digest = hashlib.sha1("_".join(map(str, ranks)).encode(), usedforsecurity=False).hexdigest()
     # With a device, torch would split the default communicator, in which all ranks take part.
-    with fresh_store(len(ranks) == 1) as store, patched(dist.group.WORLD, bound_device_id=None):
+    with (
+        _naming_departures(ranks),
+        fresh_store(len(ranks) == 1) as store,
+        patched(dist.group.WORLD, bound_device_id=None),
+    ):
         key = f"{digest}/groups/{dist.get_rank()}"
         number = next(_ALONE) if len(ranks) == 1 else store.add(key, 1)
         name = f"{digest}/{number}"
@@ -96,6 +101,19 @@ def make(
         # A rank that drops the group at once would break connections that others still open.
         _barrier(distributed_c10d.PrefixStore("connected", own), ranks, timeout)
     return group, own
+
+
+@contextmanager
+def _naming_departures(ranks: Sequence[int]) -> Iterator[None]:
+    """Turn an error of the store or of gloo into a ``PeerError`` if one of the ranks has left."""
+    try:
+        yield
+    except PeerError:
+        raise
+    except RuntimeError as error:
+        if gone := departures.among(ranks):
+            raise departures.peer_error(ranks, gone) from error
+        raise
 
 
 def is_own(group: Any) -> bool:
@@ -202,19 +220,22 @@ def disconnect(group: Any) -> None:
 
 def _barrier(store: Any, ranks: Sequence[int], timeout: float) -> None:
     """Wait for all ranks in the store; the error names those that do not arrive."""
-    keys = [f"here/{rank}" for rank in ranks]
     store.set(f"here/{dist.get_rank()}", "")
-    try:
-        store.wait(keys, timedelta(seconds=timeout))
-    except RuntimeError as error:
-        absent = [m for m, key in enumerate(keys) if not store.check([key])]
+    store.add("arrivals", 1)
+    for waited in departures.polling(ranks):
+        if store.add("arrivals", 0) >= len(ranks):
+            return
+        if waited > timeout:
+            break
+    absent = [m for m, rank in enumerate(ranks) if not store.check([f"here/{rank}"])]
+    if absent:
         names = ", ".join(str(ranks[m]) for m in absent)
         raise PeerError(
             f"rank {dist.get_rank()} waited {timeout:g} s for rank {names} to join a process group "
             f"of {len(ranks)} ranks; it is dead, stopped or busy elsewhere; create the optimizer "
             "(or transport) on all ranks of the group, in the same order, or set a longer timeout",
             tuple(absent),
-        ) from error
+        )
 
 
 @contextmanager

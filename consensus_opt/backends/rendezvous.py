@@ -9,6 +9,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from consensus_opt.backends import lifelines
 from consensus_opt.backends.launcher import (
     LAUNCHERS,
     LaunchInfo,
@@ -75,6 +76,7 @@ def init_process_group(backend: str = "gloo", timeout: float | timedelta = TIMEO
             "other nodes; set MASTER_ADDR and MASTER_PORT to its IP address, the same on all "
             f"ranks. {doubt and f'{doubt}. '}The backend said: {error}"
         ) from error
+    lifelines.watch_default_group()
 
 
 def serve_meeting(launch: LaunchInfo, host: str, port: int, timeout: float) -> Any:

@@ -12,26 +12,28 @@ from typing import Any, NamedTuple
 import psutil
 import torch.distributed as dist
 
-from consensus_opt.backends import process_groups
+from consensus_opt.backends import process_groups, sockets
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.process_groups import LOOPBACK as LOOPBACK
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 
 _DIST: Any = dist
 CONNECT_SECONDS = 10.0
+_NCCL_INTERFACES = "NCCL_SOCKET_IFNAME"
 INTERFACE_VARIABLES = (
     "GLOO_SOCKET_IFNAME",
     "HOROVOD_GLOO_IFACE",
     "OMPI_MCA_btl_tcp_if_include",
-    "NCCL_SOCKET_IFNAME",
+    _NCCL_INTERFACES,
 )
 """``horovodrun`` sets the second with ``--gloo``, and the last two with ``--mpi``."""
+_FAMILIES = {"AF_INET": socket.AF_INET, "AF_INET6": socket.AF_INET6}
 
 
 def listen(host: str, port: int) -> socket.socket:
     """Return a socket that listens only on this address; port 0 chooses a free one."""
     family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-    return socket.create_server(address, family=family)
+    return socket.create_server(address, family=family, backlog=sockets.BACKLOG)
 
 
 def serve_store(host: str, port: int, timeout: timedelta, is_shared: bool = False) -> Any:
@@ -97,7 +99,17 @@ def try_gloo(
     world: BackendTransport, ranks: Sequence[int], store: Any, host: str | None, seconds: float
 ) -> str:
     """Connect a gloo group with a short timeout, and close it; return :func:`all_problems`."""
-    place = _DIST.PrefixStore("trial", store), ranks.index(world.rank), len(ranks)
+    problems = _try_gloo_once(world, ranks, _DIST.PrefixStore("trial", store), host, seconds)
+    if problems and host is not None:  # the link may have stalled, as in meet()
+        store = _DIST.PrefixStore("second trial", store)
+        return _try_gloo_once(world, ranks, store, host, seconds)
+    return problems
+
+
+def _try_gloo_once(
+    world: BackendTransport, ranks: Sequence[int], store: Any, host: str | None, seconds: float
+) -> str:
+    place = store, ranks.index(world.rank), len(ranks)
     try:
         group = process_groups.detached(place, seconds, host)
     except (RuntimeError, OSError, ValueError) as error:
@@ -109,8 +121,14 @@ def try_gloo(
 
 
 def meet(world: BackendTransport, ranks: Sequence[int]) -> Meeting:
-    """Call :func:`share_store` in a Horovod job, with the address by which these ranks meet."""
-    return share_store(world, ranks, own_host(world, ranks), CONNECT_SECONDS)
+    """Call :func:`share_store` in a Horovod job, with the address by which these ranks meet.
+
+    A failure may be due to a stall of the link. That is over once the ranks have told each other of
+    their problems, so they try a second time.
+    """
+    host = own_host(world, ranks)
+    meeting = share_store(world, ranks, host, CONNECT_SECONDS)
+    return share_store(world, ranks, host, CONNECT_SECONDS) if meeting.problem else meeting
 
 
 def own_host(world: BackendTransport, ranks: Sequence[int]) -> str:
@@ -134,11 +152,41 @@ def own_address(*hosts: str) -> str:
 def _addresses(hosts: Sequence[str]) -> Iterator[str]:
     interfaces = psutil.net_if_addrs()
     for variable in INTERFACE_VARIABLES:
-        name = os.getenv(variable, "").split(",")[0]
-        for each in interfaces.get(name, ()):
-            if each.family in (socket.AF_INET, socket.AF_INET6):
+        text = os.getenv(variable, "")
+        if variable == _NCCL_INTERFACES:
+            yield from _addresses_of_nccl(text)
+            continue
+        for each in interfaces.get(text.split(",")[0], ()):
+            if each.family in _FAMILIES.values():
                 yield each.address
     yield from filter(None, map(own_address_toward, hosts))
+
+
+def _addresses_of_nccl(text: str) -> Iterator[str]:
+    """Yield the addresses that a value of ``NCCL_SOCKET_IFNAME`` selects, in NCCL's order.
+
+    The value lists beginnings of names, or after "=" whole names. A "^" before all that excludes
+    them. NCCL goes by the system's order, in which IPv4 comes first, and not by that of the list.
+    """
+    if len(text) < 2:  # NCCL ignores such a value
+        return
+    is_excluding = text.startswith("^")
+    text = text.removeprefix("^")
+    is_exact = text.startswith("=")
+    entries = (each.partition(":")[0] for each in text.removeprefix("=").split(","))
+    listed = tuple(filter(None, entries))
+
+    def is_selected(name: str) -> bool:
+        is_listed = name in listed if is_exact else name.startswith(listed)
+        return (is_listed or not listed) != is_excluding
+
+    running = {name for name, status in psutil.net_if_stats().items() if status.isup}
+    interfaces = psutil.net_if_addrs()
+    names = [name for name in interfaces if name in running and is_selected(name)]
+    forced = _FAMILIES.get(os.getenv("NCCL_SOCKET_FAMILY", ""))
+    for family in [forced] if forced else _FAMILIES.values():
+        for name in names:
+            yield from (each.address for each in interfaces[name] if each.family == family)
 
 
 def all_problems(world: BackendTransport, problem: str) -> str:

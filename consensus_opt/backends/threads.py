@@ -30,10 +30,17 @@ def start[Result](call: Callable[[], Result], name: str) -> Future[Result]:
     return outcome
 
 
-def repeat[Owner](action: Callable[[Owner], None], owner: Owner, seconds: float, name: str) -> None:
+def repeat[Owner](
+    action: Callable[[Owner], None],
+    owner: Owner,
+    seconds: float,
+    name: str,
+    outlasts_exit: bool = False,
+) -> None:
     """Call ``action(owner)`` at this interval, until the owner is freed or the process exits.
 
-    The first exception is logged, and none ends the thread.
+    The first exception is logged, and none ends the thread. One that ``outlasts_exit`` goes on
+    while the handlers of the exit run, so its action must not wait inside of torch.
     """
     reference = weakref.ref(owner)
     running = threading.Lock()  # unlike an event, a finalizer may use it in any thread
@@ -54,7 +61,7 @@ def repeat[Owner](action: Callable[[Owner], None], owner: Owner, seconds: float,
 
     thread = threading.Thread(target=run, name=name, daemon=True)
     thread.start()
-    weakref.finalize(owner, _stop, thread, running)
+    weakref.finalize(owner, _stop, thread, running).atexit = not outlasts_exit
 
 
 def _stop(thread: threading.Thread, running: threading.Lock) -> None:

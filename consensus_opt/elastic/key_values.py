@@ -20,9 +20,12 @@ from typing import Any
 
 import torch.distributed as dist
 
+from consensus_opt.backends import sockets
 from consensus_opt.elastic import secret
 
 _PROVING_SECONDS = 30
+_PROVING_SECONDS_IN_A_CROWD = 1.0
+"""A client has only so long for its proof while too many others have not given theirs."""
 _BYTES_AS_TEXT = "latin-1"
 
 
@@ -30,14 +33,20 @@ class Server(ThreadingTCPServer):
     """Listens on one address, and holds these values at first."""
 
     allow_reuse_address = daemon_threads = True
-    request_queue_size = socket.SOMAXCONN
+    request_queue_size = sockets.BACKLOG
 
     def __init__(self, host: str, port: int, values: dict[str, str]) -> None:
         secret.create()
         self._node_key, self._store_key = secret.key("node"), secret.key("store")
         self._values, self._changed = values, threading.Condition()
+        self._unproven = sockets.Unproven(_PROVING_SECONDS_IN_A_CROWD)
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
         super().__init__((host, port), BaseRequestHandler)
+
+    def process_request(self, request: Any, client_address: Any) -> None:
+        """Start a new client's thread, once there is a place for it."""
+        self._unproven.add(request)
+        super().process_request(request, client_address)
 
     def finish_request(self, request: Any, client_address: Any) -> None:
         """Answer one client until it leaves, in a thread of its own."""
@@ -47,9 +56,12 @@ class Server(ThreadingTCPServer):
             request,
             Connection(os.dup(request.fileno())) as connection,
         ):
-            with _proving(request):
-                deliver_challenge(connection, self._node_key)
-                answer_challenge(connection, self._store_key)
+            try:
+                with _proving(request):
+                    deliver_challenge(connection, self._node_key)
+                    answer_challenge(connection, self._store_key)
+            finally:
+                self._unproven.remove(request)
             request.close()  # one descriptor for each client is enough
             while True:
                 name, *arguments = json.loads(connection.recv_bytes())

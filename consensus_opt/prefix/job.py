@@ -2,7 +2,6 @@
 
 import json
 import math
-import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -17,7 +16,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt.advice import UNDER_PREFIX
 from consensus_opt.autotune.survey import small_probe
-from consensus_opt.backends import launcher, process_groups
+from consensus_opt.backends import departures, launcher, lifelines, process_groups
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.stores import machine
 from consensus_opt.backends.torch_distributed import HostTransport
@@ -41,7 +40,6 @@ LACKS_COMMAND = (
     "did not start with consensus-opt run; write it on every node, or after mpirun and srun, and "
     "install the package at the same path on all nodes"
 )
-_POLL_SECONDS = 0.05
 
 
 class _Description(NamedTuple):
@@ -236,6 +234,7 @@ class PrefixedJob:
         A collective call cannot do this: on a rank that was started without the command, it would
         be matched with one of the script's own calls.
         """
+        lifelines.watch_default_group()
         with process_groups.fresh_store() as store:
             # Unlike set(), compare_set() returns only when the store has the value.
             store.compare_set(_key(dist.get_rank()), "", self.describe_rank())
@@ -253,7 +252,7 @@ class PrefixedJob:
                 themselves. A rank that is missing then cannot just be slow, so nobody waits for it.
 
         Raises:
-            PeerError: If a rank has not announced itself.
+            PeerError: If a rank has not announced itself, or has left the job.
             RankMismatchError: If the ranks have different options.
         """
         store = self.announce_rank()
@@ -296,14 +295,14 @@ def _key(rank: int) -> str:
 
 def _wait_for_ranks(store: Any, keys: list[str], have_met: bool) -> None:
     """Wait for each rank's key. Name the missing ranks first in a notice, then in an error."""
-    begun = time.monotonic()
     timeout = process_groups.job_timeout()
-    while not store.check(keys):
-        waited = math.inf if have_met else time.monotonic() - begun
+    for seconds in departures.polling(range(len(keys))):
+        if store.check(keys):
+            return
+        waited = math.inf if have_met else seconds
         if waited > min(NOTICE_SECONDS, timeout / 2):
             absent = tuple(rank for rank, key in enumerate(keys) if not store.check([key]))
             names = ", ".join(map(str, absent))
             if absent and waited > timeout:
                 raise PeerError(f"rank {names} {LACKS_COMMAND}", absent)
             say(f"Rank {dist.get_rank()} waits for rank {names}, which is slow or {LACKS_COMMAND}.")
-        time.sleep(_POLL_SECONDS)

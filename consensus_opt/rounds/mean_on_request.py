@@ -15,16 +15,16 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from functools import partial
-from itertools import chain
+from itertools import batched, chain
 from multiprocessing.util import Finalize
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from consensus_opt.backends import threads, traffic
+from consensus_opt.backends import lifelines, threads, traffic
 from consensus_opt.backends.base import BackendTransport
-from consensus_opt.backends.peers import SILENT_SECONDS, Peers
+from consensus_opt.backends.peers import Peers
 from consensus_opt.compression.parameters import remainders
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 
@@ -33,6 +33,10 @@ _KEPT_TURNS = 32
 """No rank is this far ahead of another, because each waits for the other's earlier reports."""
 _PARTING_SECONDS = 2.0
 """Ranks that end within this time of each other send nothing at their end."""
+_BEHIND_SECONDS = 60.0
+"""A rank that is behind gets so long to catch up, or longer if its link may stall for longer."""
+_MOST_CONNECTIONS = 64
+"""A rank asks no more ranks at once, because each takes a descriptor."""
 _THREAD = "consensus-opt mean"
 
 
@@ -77,6 +81,10 @@ class MeanOnRequest:
         self._mean: Mean | None = None
         self._is_leaving = threading.Event()
         self._leave_lock = threading.Lock()
+        self._have_left: set[int] = set()
+        self._connections = threading.Semaphore(_MOST_CONNECTIONS)
+        # TCP doubles its pauses, so a message may be late by twice the length of a stall.
+        self._longest_wait = max(_BEHIND_SECONDS, 2 * lifelines.patience() + 10)
 
     def connect(
         self, ranks: BackendTransport, workers: Any, is_sharded: bool, owner: object
@@ -178,7 +186,8 @@ class MeanOnRequest:
     def _receive(self, kind: str, rank: int, turn: int) -> bytes:
         if kind == _WEIGHTS and self._rank != self._first:
             return self._peers.ask(self._first, kind, rank, turn, self._rank)
-        data = self._peers.ask(rank, kind, rank, turn, self._rank)
+        with self._connections:
+            data = self._peers.ask(rank, kind, rank, turn, self._rank)
         self._log.fetched_bytes += len(data)
         return data
 
@@ -189,7 +198,7 @@ class MeanOnRequest:
             values = self._offer and self._offer.statistics
             with self._beside_training():
                 return b"" if values is None else values.cpu().numpy().tobytes()
-        if not self._tensors_lock.acquire(timeout=SILENT_SECONDS):
+        if not self._tensors_lock.acquire(timeout=self._longest_wait):
             raise TimeoutError("a round waits for the rank that reads the model")
         try:
             if (offer := self._offer) is None:
@@ -214,7 +223,7 @@ class MeanOnRequest:
     def _wait_for(self, turn: int) -> None:
         with self._progress:
             self._progress.wait_for(
-                lambda: self._turn >= turn or not self._is_stepping, SILENT_SECONDS
+                lambda: self._turn >= turn or not self._is_stepping, self._longest_wait
             )
 
     def _answer(self, kind: str, rank: int, turn: int, asker: int) -> bytes:
@@ -223,6 +232,7 @@ class MeanOnRequest:
             if asker not in self._mates:  # the count takes each of them to send as much
                 traffic.count((), len(data) // len(self._mates))
             return data
+        self._have_left.add(asker)
         self._wait_for(turn)
         is_wanted = self._offer is not None and self._turn <= turn
         if is_wanted and not self._is_leaving.wait(_PARTING_SECONDS):
@@ -239,9 +249,19 @@ class MeanOnRequest:
             if is_wanted and reader() is not None:
                 wait(chain(*self._request(self._turn)))
             self._is_leaving.set()
-            request = _LEAVES, self._rank, self._turn, self._rank
-            calls = [partial(self._peers.ask, rank, *request) for rank in self._ranks if is_wanted]
-            wait([threads.start(each, _THREAD) for each in calls])
+            in_turn = *self._ranks[self._rank :], *self._ranks[: self._rank]
+            calls = [partial(self._take_leave_of, rank) for rank in in_turn if is_wanted]
+            for batch in batched(calls, _MOST_CONNECTIONS, strict=False):
+                wait([threads.start(each, _THREAD) for each in batch])
             self._peers.close()
             with self._tensors_lock:  # a thread that is inside of torch would abort the exit
                 self._at_exit.cancel()
+
+    def _take_leave_of(self, rank: int) -> None:
+        """Wait until a rank has all it needs. One that has left has, and its machine may be off."""
+
+        def is_present() -> bool:
+            return rank not in self._have_left
+
+        if is_present():
+            self._peers.ask(rank, _LEAVES, self._rank, self._turn, self._rank, is_needed=is_present)
