@@ -17,7 +17,8 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt.backends.ledger import Operation
 from consensus_opt.prefix import patches
-from consensus_opt.prefix.watchdog import thread
+from consensus_opt.prefix.guarantees.collectives import ScriptCollectives
+from consensus_opt.prefix.watchdog import recorder, thread
 from consensus_opt.prefix.watchdog.deadlocks import Standstill, find_deadlock
 from tests.prefix.test_local_steps import adam, network, options, train
 from tests.support.harness import run_ranks, run_ranks_loosely
@@ -180,6 +181,31 @@ def test_ranks_that_wait_for_a_slow_one_are_reported_and_left_in_peace(tmp_path:
     run_ranks(3, keep_others_waiting, log := tmp_path / "log")
     report = next(each for each in log.read_text().splitlines() if "stand still" in each)
     assert "(dist.recv(torch.ones(1), source)), and rank 1 waits for the other workers" in report
+
+
+def calls_that_a_hook_has_recorded(rank: int) -> list[int]:
+    """torch records NCCL's calls with this hook. Its fake backend needs no GPU."""
+    os.environ["TORCH_FR_BUFFER_SIZE"] = "8"
+    dist.init_process_group("fake", rank=0, world_size=2, store=dist.HashStore())
+    groups = dist.new_group(), dist.new_group()
+    hooks = [dist.distributed_c10d.FlightRecorderHook.attach(each, [0, 1]) for each in groups]
+    counts = []
+    for group, calls in zip(groups, (3, 10), strict=True):
+        for _ in range(calls):
+            dist.all_reduce(torch.ones(1), group=group)
+        begun = recorder.begun(ScriptCollectives())
+        counts += [begun[each.group_name]["fake"] for each in groups]
+    del hooks
+    return counts
+
+
+@pytest.mark.skipif(
+    not hasattr(dist.distributed_c10d, "FlightRecorderHook"),
+    reason="all backends record themselves",
+)
+def test_the_watchdog_reads_the_recorder_of_todays_nccl_backend() -> None:
+    """Once the recorder has dropped a group's calls, the rank may have begun any number of them."""
+    assert run_ranks(1, calls_that_a_hook_has_recorded) == [[3, 0, sys.maxsize, 10]]
 
 
 def waits(*awaited: Operation, script: int, ours: int) -> Standstill:

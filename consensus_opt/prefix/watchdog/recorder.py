@@ -7,6 +7,8 @@ made the same progress. The recorder has the numbers by which collectives are ma
 import json
 import linecache
 import re
+import sys
+from collections.abc import Iterable
 from types import FrameType
 from typing import Any
 
@@ -24,8 +26,11 @@ from consensus_opt.prefix.guarantees.collectives import (
 
 _NEEDS_ALL = re.compile("barrier|(all_reduce|all_gather|reduce_scatter).*")
 _MAY_NEED_SOME = re.compile("broadcast|reduce|gather|scatter|all_to_all.*")
-_RECORDERS = ("_dump_fr_trace_json", "_dump_nccl_trace_json")
-"""Those of gloo and of NCCL."""
+_OWN_RECORDERS = {"gloo": "_dump_fr_trace_json", "nccl": "_dump_nccl_trace_json"}
+"""The functions that read the backends that record themselves; "nccl" is the earlier one of NCCL.
+
+A hook of torch records every other backend under its name, such as "nccl2" for today's NCCL.
+"""
 
 
 def begun(calls: ScriptCollectives) -> dict[str, dict[str, int]]:
@@ -33,7 +38,11 @@ def begun(calls: ScriptCollectives) -> dict[str, dict[str, int]]:
 
     It is exact, unless the flight recorder has dropped the group's last collective since.
     """
-    found = {group.group_name: sequence_numbers(group) for group in groups()}
+    bounds = {each: _bound(each) for each in _backends(groups()).difference(_OWN_RECORDERS)}
+    found = {}
+    for group in groups():
+        of_hook = {each: bounds[each] for each in _backends([group]) & bounds.keys()}
+        found[group.group_name] = sequence_numbers(group) | of_hook
     for each in _recorded():
         if each.kind in found.get(each.group, ()):
             found[each.group][each.kind] = each.number
@@ -65,9 +74,7 @@ def awaited(frame: FrameType | None) -> Operation | None:
 
 def _recorded() -> list[Operation]:
     """Return the latest collectives in their order, without their ranks."""
-    module = torch._C._distributed_c10d
-    dumps = [getattr(module, name)() for name in _RECORDERS if hasattr(module, name)]
-    entries = [each for dump in dumps for each in json.loads(dump).get("entries", ())]
+    entries = [each for backend in _backends(groups()) for each in _entries(backend)]
     found = []
     for each in sorted(entries, key=lambda each: each["time_created_ns"]):
         if not each["is_p2p"]:
@@ -75,3 +82,29 @@ def _recorded() -> list[Operation]:
             backend, _, name = each["profiling_name"].partition(":")
             found.append(Operation(group, backend, each["collective_seq_id"], (), name=name))
     return found
+
+
+def _backends(of_groups: Iterable[Any]) -> set[str]:
+    """Return the names of these groups' backends."""
+    return {group._get_backend(each).name() for group in of_groups for each in group._device_types}
+
+
+def _bound(backend: str) -> int:
+    """Return the most collectives that a group may have begun, if the hook's recorder shows none.
+
+    The group's sequence number does not tell, because the hook counts by itself.
+    """
+    entries = _entries(backend)
+    has_dropped = any(each["record_id"] > 0 for each in entries[:1])
+    return sys.maxsize if has_dropped else 0
+
+
+def _entries(backend: str) -> list[dict[str, Any]]:
+    """Return what the recorder of a backend holds, with the oldest entry first."""
+    name = _OWN_RECORDERS.get(backend, "_dump_fr_trace_json")
+    options = {} if backend in _OWN_RECORDERS else {"backend": backend}
+    try:
+        dump = getattr(torch._C._distributed_c10d, name)(**options)
+    except AttributeError, TypeError:  # this build of torch has no such recorder
+        return []
+    return list(json.loads(dump).get("entries", ()))
