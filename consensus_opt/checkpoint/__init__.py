@@ -135,6 +135,8 @@ def _load(
     folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer, step: int | None
 ) -> Any:
     transport = _handshake(optimizer, Call.LOAD)
+    ranks = folders.ranks_of(transport)
+    folders.before_load(Path(folder), ranks)
     state = _find(folder, step, transport)
     if optimizer.workers.context.ranks_per_node > 1:
         _follow_saved_method(state, optimizer)

@@ -4,13 +4,18 @@
 
     .NAME.MARK.draft          the new file or folder of the save with this mark
     .NAME.MARK.HOST-ID.lock   a file that a process keeps locked while it saves
+    .NAME.MARK.ready          the folder's draft is complete, and other disks may not have declared
     .NAME.current             names the save while the complete draft is copied over NAME
+
+A NAME that is too long for these files is cut, and ends in its hash.
 
 A file's draft is renamed into place where the mount allows that. A folder is never renamed: it gets
 the files of its draft, and so keeps all else. Nothing here sends a message.
 """
 
 import fcntl
+import hashlib
+import os
 import re
 import secrets
 import shutil
@@ -26,7 +31,13 @@ from typing import NamedTuple
 from consensus_opt.checkpoint import copies
 from consensus_opt.migrations import interrupted_saves
 
-_HIDDEN = re.compile(r"\.(?P<name>.*)\.(?P<mark>[0-9a-f]{14})\.(draft|\w{8}-\w{8}\.lock)")
+_HIDDEN = re.compile(
+    r"\.(?P<stem>.*)\.(?P<mark>[0-9a-f]{14})\.(draft|ready|\w{8}-\w{8}\.lock)", re.DOTALL
+)
+_ADDED_BYTES = 39
+"""The name of a lock is so much longer than that of its target."""
+_SHORTENED = re.compile(r".*~[0-9a-f]{16}", re.DOTALL)
+_USUAL_LIMITS = {"PC_NAME_MAX": 255, "PC_PATH_MAX": 4096}
 _LONGEST_SAVE = 24 * 3600
 """Seconds after which a save counts as killed, if its lock may be invisible on this host."""
 _LONGEST_START = 60
@@ -56,7 +67,16 @@ class Draft(NamedTuple):
 
     @property
     def _prefix(self) -> str:
-        return f".{self.name}.{self.mark:014x}."
+        return f".{_stem(self.home, self.name)}.{self.mark:014x}."
+
+    @property
+    def _ready(self) -> Path:
+        return self.home / f"{self._prefix}ready"
+
+    def fits(self) -> bool:
+        """Tell whether the paths of the hidden files are short enough for the system."""
+        longest = len(os.fsencode(self.home / _stem(self.home, self.name))) + _ADDED_BYTES
+        return longest < _limit(self.home, "PC_PATH_MAX")
 
     @contextmanager
     def locked(self) -> Iterator[Path]:
@@ -75,8 +95,31 @@ class Draft(NamedTuple):
 
     def locks(self) -> list[Path]:
         """Return the locks of all processes that take part in this save on this disk."""
-        found = self.home.glob(".*.lock")
-        return sorted(each for each in found if each.name.startswith(self._prefix))
+        prefix = self._prefix
+        return sorted(each for each in self.home.glob(".*.lock") if each.name.startswith(prefix))
+
+    def make_ready(self, saved: str) -> None:
+        """Say that this disk's draft is complete. From now on, any disk may make the save current.
+
+        Until :meth:`settle`, only all disks together can tell whether the draft counts.
+        """
+        with copies.create(self._ready, 0o600) as file:
+            file.write(saved.encode())
+            copies.flush(file)
+
+    def is_unsettled(self) -> bool:
+        """Tell whether the disks may differ in whether this draft is current."""
+        return self._ready.exists()
+
+    def catch_up(self) -> None:
+        """Make the draft of a killed save current, because another disk has done so."""
+        is_behind = self.is_unsettled() and not self.is_declared()
+        if is_behind and all(_is_abandoned(lock, is_ours=True) for lock in self.locks()):
+            self.make_current(self._ready.read_text())
+
+    def settle(self) -> None:
+        """Take note that the draft is current on all disks, or on none."""
+        self._ready.unlink(missing_ok=True)
 
     def make_current(self, saved: str = "") -> None:
         """Declare the draft complete: loads read it from now on, until it is removed.
@@ -87,9 +130,13 @@ class Draft(NamedTuple):
             file.write(f"{self.mark} {saved}".encode())
             copies.flush(file)
 
+    def is_declared(self) -> bool:
+        """Tell whether :meth:`make_current` was called on this disk."""
+        return _current_mark(self.home, self.name) == self.mark
+
     def is_current(self) -> bool:
         """Tell whether the draft is complete, and its target may be incomplete."""
-        if _current_mark(self.home, self.name) != self.mark:
+        if not self.is_declared():
             return False
         if self.path.is_dir():
             return self.target.is_dir()  # the user may have deleted the checkpoint
@@ -104,6 +151,7 @@ class Draft(NamedTuple):
 
     def remove(self) -> None:
         """Remove the draft, whether its target has got its files or not."""
+        self.settle()  # first, so that no load takes what a kill may leave of the draft
         if _current_mark(self.home, self.name) in (self.mark, 0):
             _pointer(self.home, self.name).unlink(missing_ok=True)
         if self.path.is_dir():
@@ -122,21 +170,29 @@ def current(path: Path) -> Path:
     return interrupted_saves.current(path)
 
 
-def clear_killed_saves(own: Draft, *, of_any_host: bool = False) -> None:
+def in_folder(home: Path) -> dict[Draft, list[Path]]:
+    """Return the saves that have hidden files in a folder, each with its locks."""
+    locks: dict[Draft, list[Path]] = defaultdict(list)
+    for each in home.glob(".*"):
+        if found := _HIDDEN.fullmatch(each.name):
+            draft = Draft(home, _name_of(home, found["stem"]), int(found["mark"], 16))
+            locks[draft] += [each] if each.suffix == ".lock" else []
+    return locks
+
+
+def clear_killed_saves(own: Draft, *, of_any_host: bool = False, all_agree: bool = False) -> None:
     """Finish or remove the killed saves beside this one.
 
     A lock may be invisible on other hosts. So unless ``of_any_host`` is set, their saves count as
-    killed only if they are old, or write where this one does.
+    killed only if they are old, or write where this one does. An unsettled draft stays, unless the
+    disks have just compared theirs, so that they ``all_agree``.
     """
     own_targets = (own.target, own.home) if own.target.is_dir() else (own.target,)
-    locks: dict[Draft, list[Path]] = defaultdict(list)
-    for each in own.home.glob(".*"):
-        if found := _HIDDEN.fullmatch(each.name):
-            draft = Draft(own.home, found["name"], int(found["mark"], 16))
-            locks[draft] += [each] if each.suffix == ".lock" else []
-    locks.pop(own, None)
-    for draft, found_locks in locks.items():
-        is_ours = of_any_host or draft.target in own_targets
+    own_stem = _stem(own.home, own.name)  # the name of a target that does not exist yet
+    for draft, found_locks in in_folder(own.home).items():
+        if draft.path == own.path or (draft.is_unsettled() and not all_agree):
+            continue
+        is_ours = of_any_host or draft.target in own_targets or draft.name == own_stem
         with suppress(OSError):  # what cannot be removed must not fail this save
             if all(_is_abandoned(lock, is_ours) for lock in found_locks):
                 with draft.locked() as lock:  # a second save may want to clear it too
@@ -177,7 +233,32 @@ def _host() -> str:
 
 
 def _pointer(home: Path, name: str) -> Path:
-    return home / f".{name}.current"
+    return home / f".{_stem(home, name)}.current"
+
+
+def _stem(home: Path, name: str) -> str:
+    """Return what stands for a target in the names of its hidden files."""
+    encoded = os.fsencode(name)
+    room = _limit(home, "PC_NAME_MAX") - _ADDED_BYTES
+    if len(encoded) <= room:
+        return name
+    ending = f"~{hashlib.blake2b(encoded, digest_size=8).hexdigest()}"
+    return encoded[: max(0, room - len(ending))].decode("ascii", errors="ignore") + ending
+
+
+def _name_of(home: Path, stem: str) -> str:
+    """Return the name of the target with this stem, or the stem if there is no such target."""
+    names = os.listdir(home) if _SHORTENED.fullmatch(stem) else ()
+    return next((name for name in names if _stem(home, name) == stem), stem)
+
+
+def _limit(home: Path, name: str) -> int:
+    """Return the file system's limit on the bytes of a name or a path."""
+    usual = _USUAL_LIMITS[name]
+    with suppress(OSError):
+        if 0 < (found := os.pathconf(home, name)) < usual:
+            return found
+    return usual
 
 
 def _current_mark(home: Path, name: str) -> int:

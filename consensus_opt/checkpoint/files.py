@@ -108,13 +108,13 @@ def write(path: str | Path, data: Any) -> None:
 def replacing(path: Path) -> Iterator[IO[bytes]]:
     """Yield a draft that replaces ``path`` when the block ends, with its mode, group and link."""
     real = path.resolve()
-    is_new = not path.exists()
+    is_new = _is_absent(path)
     is_writable_file = is_new or (path.is_file() and os.access(path, os.W_OK))
-    if not (is_writable_file and os.access(real.parent, os.W_OK)):
+    draft = drafts.Draft(real.parent, real.name, new_mark())
+    if not (is_writable_file and os.access(real.parent, os.W_OK) and draft.fits()):
         with path.open("wb") as file:  # a device or a folder without drafts; or torch.save's error
             yield file
         return
-    draft = drafts.Draft(real.parent, real.name, new_mark())
     drafts.clear_killed_saves(draft)
     with draft.locked():
         try:
@@ -131,6 +131,15 @@ def replacing(path: Path) -> Iterator[IO[bytes]]:
         finally:
             if not draft.is_current():
                 draft.remove()
+
+
+def _is_absent(path: Path) -> bool:
+    """Tell whether a file is yet to be created; raise for a name that no file can have."""
+    try:
+        path.stat()
+    except FileNotFoundError:
+        return True
+    return False
 
 
 def check_readable(data: Any, name: str) -> None:

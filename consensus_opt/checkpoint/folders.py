@@ -2,18 +2,21 @@
 
 The ranks may share one disk or have several. On each disk, one of them does what has to be done
 once. It is the one whose lock has the first name there.
+
+No disk makes its draft current before all drafts are complete. So after a kill between two disks,
+the next save or load makes it current on the others too.
 """
 
 import errno
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from consensus_opt.checkpoint import copies, drafts
-from consensus_opt.checkpoint.marks import new_mark, of_all_ranks
+from consensus_opt.checkpoint.marks import NO_MARK, new_mark, of_all_ranks
 from consensus_opt.errors import PeerError
 from consensus_opt.migrations import interrupted_saves
 from consensus_opt.transports.raise_on_all_ranks import raise_on_all_ranks
@@ -82,6 +85,7 @@ def saving(
         with ranks.together(what):
             draft = _draft_of(folder.resolve(), mark, drafts_inside)
             lock = locks.enter_context(draft.locked())
+        catch_up([draft.home], ranks)
         with ranks.together(what):
             leads = draft.locks()[0] == lock
             is_used = leads and _prepare(draft, saved)
@@ -94,9 +98,13 @@ def saving(
                 yield Save(draft.path, mark, leads)
                 with ranks.together(what):
                     if leads:
+                        draft.make_ready(saved.pattern)
+                with ranks.together(what):
+                    if leads:
                         draft.make_current(saved.pattern)
             with ranks.together(f"replace {folder}"):
                 if leads:
+                    draft.settle()
                     draft.copy_to_target()
         else:
             yield Save(folder, mark, leads)
@@ -104,6 +112,27 @@ def saving(
             if leads and replaces:
                 draft.remove()
             locks.close()
+
+
+def before_load(folder: Path, ranks: Ranks) -> None:
+    """Let all disks show the same save of a checkpoint, or of those in a folder; collective."""
+    real = Path(os.path.realpath(folder))
+    catch_up([real.parent, real], ranks)
+
+
+def catch_up(homes: Iterable[Path], ranks: Ranks) -> None:
+    """Make the drafts in these folders current that another disk has made so; collective."""
+    found: list[drafts.Draft] = []
+    for home in homes:
+        with suppress(OSError):  # the save or the load says what is wrong with the folder
+            found += [each for each in drafts.in_folder(home) if each.is_unsettled()]
+    marks = {each.mark for each in found if each.is_declared()}
+    while mark := ranks.largest(max(marks, default=NO_MARK)):
+        marks.discard(mark)
+        with ranks.together("complete a save that was interrupted"):
+            for each in found:
+                if each.mark == mark:
+                    each.catch_up()
 
 
 def _draft_of(folder: Path, mark: int, inside: bool) -> drafts.Draft:
@@ -120,7 +149,7 @@ def _prepare(draft: drafts.Draft, saved: re.Pattern[str]) -> bool:
     """Clear what killed saves have left, and tell whether the folder holds an earlier one."""
     folder = draft.target
     interrupted_saves.clear(folder)
-    drafts.clear_killed_saves(draft)
+    drafts.clear_killed_saves(draft, all_agree=True)
     folder.mkdir(exist_ok=True)
     earlier = list(copies.walk(drafts.current(folder), saved))
     for each in folder, *earlier:

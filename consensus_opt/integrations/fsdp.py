@@ -158,8 +158,10 @@ def load(folder: str | Path, model: nn.Module, optimizer: ConsensusOptimizer) ->
     """
     optimizer.mean_model.check_absent("fsdp.load()")
     shards, others = optimizer.workers.shards, _begin(Call.LOAD, optimizer)
+    ranks = folders.ranks_of(shards, others)
+    folders.before_load(Path(folder), ranks)
     replica = optimizer.transport.rank % replica_folders.count(Path(folder))
-    with folders.ranks_of(shards, others).together(f"read {folder}"):
+    with ranks.together(f"read {folder}"):
         path, first = replica_folders.to_load(Path(folder), replica)
         metadata = replica_folders.read_metadata(path)
         replica_folders.check_values(path, shards)

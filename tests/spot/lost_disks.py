@@ -5,9 +5,12 @@ import shutil
 import sys
 import warnings
 from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
@@ -16,6 +19,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 from consensus_opt import ConsensusOptimizer, checkpoint
+from consensus_opt.checkpoint.drafts import Draft
 from consensus_opt.integrations import fsdp
 from consensus_opt.methods.description.reading import read_method
 from consensus_opt.transports.tensors import local
@@ -24,6 +28,8 @@ from tests.support.problems import loss_of, mlp
 
 METHODS = ("quantized_gradients", "controlled_streaming")
 SAVED_STEP = 3
+STAGES = ("make_ready", "make_current", "copy_to_target", "remove")
+"""The stages of a save over an earlier one. A kill may come when only one disk has passed one."""
 
 
 class Job(NamedTuple):
@@ -125,6 +131,55 @@ def refusal(job: Job, disk: Path) -> str:
     return "none"
 
 
+def fill(job: Job, value: float) -> None:
+    for parameter in job.model.parameters():
+        nn.init.constant_(parameter, value)
+
+
+def copy_around_stages(job: Job, disk: Path) -> None:
+    """Save weights of 2 over weights of 1, and copy the disk before and after each stage."""
+
+    def copying(stage: str, original: Any) -> Any:
+        def run(draft: Draft, *arguments: Any) -> None:
+            is_of_folder = draft.path.is_dir()
+            if is_of_folder:
+                shutil.copytree(disk, f"{disk} before {stage}")
+            original(draft, *arguments)
+            if is_of_folder:
+                shutil.copytree(disk, f"{disk} after {stage}")
+
+        return run
+
+    fill(job, 1)
+    job.save(disk / "run")
+    fill(job, 2)
+    with ExitStack() as stack:
+        for stage in STAGES:
+            stack.enter_context(patch.object(Draft, stage, copying(stage, getattr(Draft, stage))))
+        job.save(disk / "run")
+
+
+def load_after_kills(job: Job, disk: Path) -> dict[str, set[float]]:
+    """Return by stage the weights that this rank loads, whichever disk was ahead.
+
+    The restarted job may first save a single file or another checkpoint beside the killed one.
+    """
+    copy_around_stages(job, disk)
+    found: dict[str, set[float]] = {stage: set() for stage in STAGES}
+    for stage, ahead in product(STAGES, range(2)):
+        restarted = disk.with_name(f"{disk.name} restarted {stage} {ahead}")
+        moment = "after" if dist.get_rank() == ahead else "before"
+        shutil.copytree(f"{disk} {moment} {stage}", restarted)
+        for place in restarted, restarted / "run":
+            checkpoint.write(place / "notes.pt", 0)
+        if ahead:
+            job.save(restarted / "other run")
+        fill(job, 0)
+        job.load(restarted / "run")
+        found[stage].update(job.weights())
+    return found
+
+
 def main(folder: Path, engine: str) -> None:
     os.environ.update(LOCAL_RANK="0", LOCAL_WORLD_SIZE="1", LOCAL_SIZE="1")
     dist.init_process_group("gloo")
@@ -142,6 +197,7 @@ def main(folder: Path, engine: str) -> None:
         found["empty disk"] = refusal(make(method), folder / "empty" if rank else disks[0])
         save(make(method), folder / f"again {rank}")
         found["two saves"] = refusal(make(method), folder / "again 1" if rank else disks[0])
+        found["kills"] = load_after_kills(make(method), folder / f"killed {rank}")
     if is_first_job and engine == "deepspeed":
         found["resharded"] = resume(under_deepspeed(method, replica_size=2), disks[1])
     report(rank, found)

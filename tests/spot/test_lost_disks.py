@@ -34,5 +34,7 @@ def test_a_job_resumes_from_the_disk_of_any_worker(engine: str, tmp_path: Path) 
     assert "copy" in two[1]["empty disk"]
     assert two[0]["empty disk"] != "none"
     assert all("different saves" in each["two saves"] for each in two)
+    for each in two:
+        assert list(each["kills"].values()) == [{1}, {2}, {2}, {2}]
     if engine == "deepspeed":
         assert [each["resharded"]["loaded"] for each in two] == [two[1][METHODS[-1]]] * 2

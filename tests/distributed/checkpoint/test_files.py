@@ -158,6 +158,43 @@ def test_a_file_that_was_saved_after_the_kill_is_not_replaced_by_the_draft(tmp_p
         assert value_in(folder / "best.pt") == 3
 
 
+NAMES = {
+    "the longest": "x" * 252 + ".pt",
+    "of several bytes": "ü" * 127,
+    "no text": os.fsdecode(b"\xff" * 255),
+    "two lines": "best\n[1].pt",
+}
+
+
+@pytest.mark.parametrize("name", NAMES.values(), ids=NAMES)
+def test_any_name_of_a_file_is_saved_whole_and_its_drafts_are_cleared(
+    tmp_path: Path, name: str
+) -> None:
+    twin = name[:-1] + "2"  # its hidden files would be the same if names were only cut
+    save_mean(tmp_path / "run" / name, 1)
+    with mount(MOUNTS["no renames"]), before_each_change(tmp_path / "run", tmp_path / "killed"):
+        save_mean(tmp_path / "run" / name, 2)
+    values = []
+    for folder in killed_copies(tmp_path / "killed"):
+        values.append(value_in(folder / name))
+        save_mean(folder / twin, 3)
+        assert (value_in(folder / name), value_in(folder / twin)) == (values[-1], 3)
+        assert not hidden_in(folder)
+    assert values == sorted(values)
+    assert set(values) == {1, 2}
+
+
+def test_the_longest_path_is_saved_and_a_longer_name_is_refused(tmp_path: Path) -> None:
+    folder = tmp_path
+    while (room := os.pathconf(tmp_path, "PC_PATH_MAX") - len(str(folder)) - 2) > 200:
+        folder /= "x" * 100
+    save_mean(folder / ("x" * room), 1)
+    assert value_in(folder / ("x" * room)) == 1
+    with pytest.raises(RuntimeError, match="File name too long"):
+        save_mean(tmp_path / ("x" * 256), 1)
+    assert not hidden_in(tmp_path)
+
+
 def test_the_drafts_of_running_saves_stay(tmp_path: Path) -> None:
     def others() -> None:
         checkpoint.save(tmp_path, *holding(2))

@@ -19,7 +19,7 @@ lazy from deepspeed.runtime import engine as runtime
 
 from consensus_opt.advice import advice
 from consensus_opt.checkpoint.files import read, replacing
-from consensus_opt.checkpoint.folders import Save, saving
+from consensus_opt.checkpoint.folders import Save, before_load, saving
 from consensus_opt.checkpoint.marks import marked
 from consensus_opt.integrations.deepspeed.checkpoints import (
     conversion,
@@ -146,6 +146,8 @@ class Checkpoints:
     def _load_worker(self, worker: int, load_dir: str | Path, tag: Any, given: Any) -> Any:
         root = Path(load_dir)
         tag = self._latest(worker, root) if tag is None else tag
+        if tag is not None and self._engine.use_node_local_storage():
+            before_load(root / str(tag), ALL_RANKS)
         to_convert = conversion.find_other_sharding(self._engine, root, tag, given)
         files = None
         if to_convert is None:
