@@ -56,7 +56,7 @@ def network(seed: int) -> nn.Module:
     return model
 
 
-def make(setup: Setup, seed: int = 0, **more: Any) -> Any:
+def make(setup: Setup, seed: int = 0, loaded: Any = None, **more: Any) -> Any:
     config = ZERO | {
         "zero_optimization": {"stage": setup.stage, "reduce_bucket_size": 1000},
         "gradient_accumulation_steps": 2,
@@ -70,6 +70,8 @@ def make(setup: Setup, seed: int = 0, **more: Any) -> Any:
         model[2] = nn.BatchNorm1d(33, affine=False)
     groups = [{"params": [*model[n].parameters()], "weight_decay": n / 10} for n in (1, 3)]
     optimizer = setup.optimizer(groups, lr=0.01)
+    if loaded is not None:
+        optimizer.load_state_dict(loaded)
     with patch.dict(os.environ, {"LOCAL_RANK": "0"} if setup.is_node_local else {}):
         return deepspeed.initialize(model=model, optimizer=optimizer, config=config | more)[0]
 
@@ -240,8 +242,25 @@ def local_steps(job: str) -> None:
     engine = make(SETUPS["2"], consensus={"method": "local_sgd", "period": 5})
     assert not are_identical(train(engine, 11))
     assert are_identical(train(engine, 12))
+    for name in "0123" if job == "dppf" else "2":
+        resume_with_torch(name)
     if job == "dppf":
         with_trainer(job, "plain/checkpoint-2", 12)
+
+
+def resume_with_torch(name: str) -> None:
+    """The script saves its optimizer itself, whose state has no count of the steps."""
+    case(f"torch.save {name}", RANK)
+    setup = SETUPS[name]._replace(optimizer=MOMENTUM)
+    saved, _ = of_all_ranks(train(make(setup), 7).optimizer.state_dict())
+    engines = [make(setup)]
+    engines[0].optimizer.load_state_dict([saved] if setup.stage else saved)
+    if not setup.stage:
+        engines.append(make(setup, loaded=saved))
+    for engine in engines:
+        assert "consensus" not in engine.optimizer.param_groups[0]
+        assert not are_identical(train(engine, 4))
+        assert are_identical(train(engine, 5))  # the twelfth step of the training
 
 
 def evaluation(job: str) -> None:

@@ -20,7 +20,7 @@ from torch import nn
 from consensus_opt.backends.detect import refuse_to_train_alone
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.integrations.deepspeed import config as configuration
-from consensus_opt.integrations.deepspeed import library, patches
+from consensus_opt.integrations.deepspeed import library, own_saves, patches
 from consensus_opt.integrations.deepspeed.checkpoints import Checkpoints
 from consensus_opt.integrations.deepspeed.checkpoints.saved_mean import (
     mean_state_dict as mean_state_dict,
@@ -95,6 +95,7 @@ def start(arguments: dict[str, Any], *, _is_scripts_own: bool = True) -> tuple[A
     arguments = _checked(arguments, config)
     needs = needs_of(method)
     needs.check(config, arguments["model"])
+    carried = own_saves.take_carried(arguments["optimizer"])
     engine = _worker_engine(arguments, config, needs, options.pop("replica_size", None))
     sharded = engine.zero_optimization() or configuration.expert_ranks(engine.module) > 1
     transport, shards = engine.mpu.transports(sharded, options.pop("timeout", None))
@@ -106,6 +107,7 @@ def start(arguments: dict[str, Any], *, _is_scripts_own: bool = True) -> tuple[A
         consensus.expect_steps(steps)
     setattr(engine, _ATTRIBUTE, consensus)
     Checkpoints(engine, consensus)
+    own_saves.OwnSaves(engine, consensus).load(carried)
     patches.share_writes(engine, consensus)
     patches.count_steps(engine, consensus)
     patches.count_whole_job(engine, transport.size)
