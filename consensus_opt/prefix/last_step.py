@@ -18,6 +18,7 @@ from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.prefix.guarantees.obstacles import workers_differ
 from consensus_opt.prefix.guarantees.supervisor import Supervisor
 from consensus_opt.prefix.notices import explain_long_wait, say_on_rank_0
+from consensus_opt.prefix.parameter_keys import by_parameter
 
 _SAVES_OWN = " What the script saves before that is worker 0's model."
 _GOES_ON = (
@@ -108,7 +109,7 @@ class Training:
         self._loop = 0
         self._running: list[_Progress] = []
         self._in_loop: dict[Supervisor, _Progress] | None = None  # None outside of a framework
-        self._trained_by: Any = WeakIdKeyDictionary()  # the latest _Progress of each parameter
+        self._trained_by = by_parameter()  # the latest _Progress of each parameter
 
     def begin_loop(self, done: int, total: float) -> None:
         """Take note that a framework begins its loop, with so many steps done and in all."""

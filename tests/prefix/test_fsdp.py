@@ -333,6 +333,29 @@ def test_a_resumed_job_averages_in_its_last_step(method: str, tmp_path: Path) ->
     run_ranks(4, with_method, method, tmp_path)
 
 
+def with_moves(rank: int, method: str) -> None:
+    """A round trip through float64 gives each parameter new memory, as one through the CPU does."""
+    start(1, method)
+    results = []
+    for moves in False, True:
+        model = sharded(mesh=mesh_of(2, 1))
+        optimizer = SGD(model.parameters())
+        for step in range(STEPS):
+            train(model, optimizer, steps=range(step, step + 1))
+            if moves:
+                model.to("cpu").to(torch.float64).to(torch.float32)
+        results.append(whole(model))
+    assert torch.equal(*results)
+    torch.__future__.set_swap_module_params_on_conversion(True)
+    model.load_state_dict({name: 0 * each for name, each in model.state_dict().items()})
+    assert not whole(model).any()
+
+
+@pytest.mark.parametrize("method", ["", "controlled_streaming", f"local_sgd({PERIOD})"])
+def test_moving_a_model_between_steps_changes_no_result(method: str) -> None:
+    run_ranks(2, with_moves, method)
+
+
 def with_special_cases(rank: int) -> None:
     start(1, f"local_sgd({PERIOD})")
     # The model is built on the meta device, with each rank's own seed, and computes in bf16.

@@ -15,7 +15,6 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel as DDP
-from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt.autotune.survey import small_probe
 from consensus_opt.backends.ddp_hook import HOOKS, DDPHook, find_hook
@@ -27,6 +26,7 @@ from consensus_opt.prefix.ddp.start import first_gradients, unequal
 from consensus_opt.prefix.guarantees.obstacles import UNAVERAGED, UnaveragedParameters
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.options import Options
+from consensus_opt.prefix.parameter_keys import by_parameter
 
 _ALL_REDUCE = default_hooks.allreduce_hook
 _REPLACEABLE = (_ALL_REDUCE, default_hooks.fp16_compress_hook, default_hooks.bf16_compress_hook)
@@ -207,7 +207,7 @@ class Wrappers:
     def __init__(self, job: PrefixedJob) -> None:
         self.job = job
         self.constructions = 0
-        self.parameters: Any = WeakIdKeyDictionary()
+        self.parameters = by_parameter()
         self._constructed: DDP | None = None  # while its constructor runs
 
     def construct(

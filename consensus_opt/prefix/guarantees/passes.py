@@ -11,8 +11,8 @@ from weakref import ref
 import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
-from torch.utils.weak import WeakIdKeyDictionary
 
+from consensus_opt.prefix.parameter_keys import by_parameter
 from consensus_opt.rounds.parameters import WRAPPERS
 
 
@@ -31,8 +31,8 @@ class Passes:
         self.has_gradients = False
         self.count = 0
         self.compiled = 0
-        self._training_uses: Any = WeakIdKeyDictionary()  # their names, by module or by weight
-        self._reached: Any = WeakIdKeyDictionary()  # likewise, by a gradient since the last step
+        self._training_uses = by_parameter()  # their names, by module or by weight
+        self._reached = by_parameter()  # likewise, by a gradient since the last step
 
     def trains(self, module: nn.Module) -> bool:
         """Tell whether a call of this module that begins now belongs to the training pass."""

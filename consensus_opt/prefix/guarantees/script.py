@@ -8,6 +8,7 @@ import threading
 import warnings
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -26,6 +27,7 @@ from consensus_opt.prefix.guarantees.common_model import CommonModel
 from consensus_opt.prefix.guarantees.passes import Passes, unwrapped
 from consensus_opt.prefix.guarantees.touches import Watch
 from consensus_opt.prefix.guarantees.writes import Call
+from consensus_opt.prefix.parameter_keys import by_parameter, released
 
 
 class ScriptHooks:
@@ -44,7 +46,7 @@ class ScriptHooks:
     def __init__(self) -> None:
         self.listeners: WeakKeyDictionary[Any, None] = WeakKeyDictionary()
         self.common_models: WeakKeyDictionary[CommonModel, None] = WeakKeyDictionary()
-        self.trained: Any = WeakIdKeyDictionary()
+        self.trained = by_parameter()
         self.trained_modules: Any = WeakIdKeyDictionary()
         self.other_modules: Any = WeakIdKeyDictionary()
         self.has_shown_nan = False
@@ -60,6 +62,8 @@ class ScriptHooks:
         """Patch torch, before the script compiles its model: later hooks would recompile it."""
         wrap(torch.autograd, "backward", self.backward)
         wrap(torch.autograd, "grad", self._differentiate)
+        wrap(nn.Module, "_apply", partial(_allow_swaps, False))  # it calls itself for submodules
+        wrap(nn.Module, "load_state_dict", partial(_allow_swaps, True))
         for name in "state_dict", "load_state_dict", "_apply":
             wrap(nn.Module, name, self._use_whole)
         (clipping,) = nn.utils.clip_grad_norm_.__closure__ or ()
@@ -282,3 +286,13 @@ class ScriptHooks:
     def _copy(self, original: Any, module: nn.Module, state: Any) -> None:
         original(module, state)
         self.other_modules[module] = None
+
+
+def _allow_swaps(
+    with_submodules: bool, original: Any, module: nn.Module, /, *args: Any, **kwargs: Any
+) -> Any:
+    """Surround ``to()`` and a load, in which torch may swap the contents of parameters."""
+    if is_dynamo_compiling():
+        return original(module, *args, **kwargs)
+    with released(nn.Module.parameters(module, with_submodules)):
+        return original(module, *args, **kwargs)
