@@ -32,13 +32,14 @@ def polling(ranks: Sequence[int]) -> Iterator[float]:
     Raises:
         PeerError: If one of these ranks had left the job before the caller's last look.
     """
-    begun = probed = time.monotonic()
+    begun = time.monotonic()
+    next_probe = _PROBE_SECONDS
     while True:
-        gone = among(ranks)
-        if not gone and time.monotonic() > probed + _PROBE_SECONDS:
-            gone = _disconnected(ranks)
-            probed = time.monotonic()
         waited = time.monotonic() - begun
+        gone = among(ranks)
+        if not gone and waited > next_probe:
+            gone = _disconnected(ranks)
+            next_probe = waited + _PROBE_SECONDS
         yield waited
         if gone:
             raise peer_error(ranks, gone)

@@ -24,8 +24,10 @@ from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer, local_sgd, quantized_gradients
+from consensus_opt.backends import departures
 from consensus_opt.prefix import job as prefixed_job
 from consensus_opt.prefix import patches
+from tests.distributed.backends.test_departures import wait_until
 from tests.prefix.test_hook import hooked, trained
 from tests.support.harness import run_ranks
 from tests.support.launchers import Checks, run_checks
@@ -132,6 +134,7 @@ def rebuilt_wrappers_leave_nothing_behind(rank: int) -> None:
         return len(os.listdir("/proc/self/fd")), threading.active_count()
 
     trained(plain, rank)
+    wait_until(lambda: dist.group.WORLD in departures.GONE)  # the job's lifelines are open
     before = held()
     for _ in range(3):
         model, ddp, optimizer = start(plain)
@@ -303,7 +306,7 @@ def without_having_met(rank: int) -> None:
     if rank == 0:
         with (
             mock.patch.object(prefixed_job.process_groups, "job_timeout", return_value=1.0),
-            mock.patch.object(prefixed_job.time, "monotonic", side_effect=count(step=0.3)),
+            mock.patch.object(departures.time, "monotonic", side_effect=count(step=0.3)),
             saying(rank, "waits for rank 1, which is slow or did not start with"),
             pytest.raises(RuntimeError, match="rank 1 did not start"),
         ):
