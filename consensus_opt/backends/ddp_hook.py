@@ -172,12 +172,15 @@ class DDPHook:
         ddp.broadcast_buffers = False
         if self._worker_group is not None:
             return self._worker_group
-        # Gradients need not even be copied to the buckets.
+        # A reducer that tracks the used parameters has to finish each pass. Otherwise it would take
+        # them for used in the next one that it finishes, although their gradients are gone by then.
+        # Any other reducer need not even copy the gradients to its buckets.
+        tracks_use = ddp.find_unused_parameters or ddp.static_graph
         self.scripts_settings["require_backward_grad_sync"] = True
-        ddp.require_backward_grad_sync = ddp.static_graph
+        ddp.require_backward_grad_sync = tracks_use
         if self._owner() is not None:
-            self._owner().set_requires_gradient_sync(ddp.static_graph)
-        if not (ddp.find_unused_parameters or ddp.static_graph):
+            self._owner().set_requires_gradient_sync(tracks_use)
+        if not tracks_use:
             return ddp.process_group
         if self._own_group is None:
             self._own_group, _ = process_groups.make([dist.get_rank()])
