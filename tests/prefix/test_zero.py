@@ -72,6 +72,10 @@ def test_adding_the_prefix_converts_and_leaves_no_files(folder: Path, quantized:
     assert not list(folder.rglob("*conversion*"))
 
 
+def test_the_weights_alone_load_from_another_number_of_shards(quantized: Lines) -> None:
+    assert quantized["weights alone"].count("is converted") == 4  # only at stage 3
+
+
 def test_identical_workers_store_their_files_once(folder: Path, quantized: Lines) -> None:
     for name in "123":
         assert links_in(folder / "quantized" / name / "last") == [2, 2]

@@ -183,6 +183,19 @@ def plain() -> None:
     with_trainer("plain", None, 2)
 
 
+def load_weights_alone(name: str, option: dict[str, bool]) -> None:
+    """The new optimizer is of another kind and has other groups, so its state could not load."""
+    setup = SETUPS[name]._replace(optimizer=lambda groups, lr: MOMENTUM(groups[::-1], lr=0.0))
+    engine = make(setup, seed=1)
+    (saved, _) = engine.load_checkpoint(place("plain", name), **option)[1]["states"]
+    assert not any(engine.basic_optimizer.state.values())
+    loaded = state_of(train(engine, engine.global_steps + 1))  # it would undo stale masters
+    is_rounded = setup.is_bf16 and setup.stage < 3
+    expected = saved["masters"].bfloat16().float() if is_rounded else saved["masters"]
+    assert_equal(loaded["masters"], expected)
+    assert_equal([loaded["frozen"], loaded["buffer"]], [saved["frozen"], saved["buffer"]])
+
+
 def quantized() -> None:
     for name in SETUPS:
         engine = resumed("plain", name)
@@ -191,6 +204,11 @@ def quantized() -> None:
         again = resumed("quantized", name)
         assert_equal(state_of(train(again, 9)), state_of(train(engine, 9)))
         assert are_identical(engine)
+
+    case("weights alone", RANK)
+    for name in "1", "2", "3", "stateless":
+        for option in {"load_optimizer_states": False}, {"load_module_only": True}:
+            load_weights_alone(name, option)
 
     case("failures", RANK)
     engine = make(Setup(2, lambda groups, lr: torch.optim.AdamW(groups[::-1], lr)))

@@ -25,6 +25,7 @@ from consensus_opt.integrations.deepspeed.checkpoints import (
     conversion,
     identical_files,
     layout,
+    new_shards,
     saves,
 )
 from consensus_opt.integrations.deepspeed.checkpoints.failures import (
@@ -186,7 +187,11 @@ class Checkpoints:
             # For the weights alone, stage 3 of DeepSpeed 0.19 would read the tag in "latest".
             export = getattr(runtime, "get_fp32_state_dict_from_zero_checkpoint", None)
             of_tag = export and functools.partial(export, tag=tag)
-            with patched(runtime, get_fp32_state_dict_from_zero_checkpoint=of_tag):
+            is_whole = conversion.loads_optimizer(given)
+            with (
+                patched(runtime, get_fp32_state_dict_from_zero_checkpoint=of_tag),
+                nullcontext() if is_whole else new_shards.with_masters_from_weights(self._engine),
+            ):
                 path, client_state = self._load(str(load_dir), tag, **given)
             return os.readlink(path) if path and plain != folder else path, client_state
 

@@ -46,11 +46,15 @@ _CHUNK_BYTES = 2**26
 
 
 class Saved(NamedTuple):
-    """A ZeRO checkpoint: each worker's folder, its number of shards, and the model's keys."""
+    """A ZeRO checkpoint: each worker's folder, its number of shards, and the model's keys.
+
+    ``loads_optimizer`` is False if the job wants only the weights.
+    """
 
     folders: list[Path]
     shards: int
     names: frozenset[str]
+    loads_optimizer: bool = True
 
 
 class Loaded(NamedTuple):
@@ -70,7 +74,9 @@ def find_other_sharding(engine: Any, root: Path, tag: Any, options: dict[str, An
     """Return the checkpoint if it has to be converted for ``load_checkpoint(**options)``."""
     if tag is not None and engine.use_node_local_storage():
         saves.compare_disks(root, str(tag))  # raises unless all ranks see the same save
-    loads_shards = engine.zero_optimization() and loads_optimizer(options)
+    # Below stage 3 the model's file has the whole weights, which need no conversion.
+    needs_shards = loads_optimizer(options) or engine.zero_optimization_stage() == 3
+    loads_shards = engine.zero_optimization() and needs_shards
     if tag is None or not loads_shards or engine.load_universal_checkpoint():
         return None
     folders = layout.worker_folders(root, str(tag))
@@ -80,7 +86,9 @@ def find_other_sharding(engine: Any, root: Path, tag: Any, options: dict[str, An
     first = min(all_gather(next(m for m, each in enumerate(folders) if saves.model_file(each))))
     if first > 0:
         folders = [stand_in(folders[0], [folders[first]], 0)]
-    return Saved(folders, model["dp_world_size"], frozenset(model["module"]))
+    return Saved(
+        folders, model["dp_world_size"], frozenset(model["module"]), loads_optimizer(options)
+    )
 
 
 def load(
@@ -96,12 +104,18 @@ def load(
             raise ValueError("a conversion does not know the experts of MoE layers")
     with ExitStack() as stack:
         folder = _collected(saved, stack)
-        contents = contents_of(folder, saved.shards, saved)
-        with refusing(saved):
-            shard = new_shards.own_shard(engine, folder)
-        path, client_state = new_shards.load(engine, plain_load, folder, shard, options)
-        with refusing(saved):
-            new_shards.compare(engine, contents)
+        if saved.loads_optimizer:
+            contents = contents_of(folder, saved.shards, saved)
+            with refusing(saved):
+                shard = new_shards.own_shard(engine, folder)
+            path, client_state = new_shards.load(engine, plain_load, folder, shard, options)
+            with refusing(saved):
+                new_shards.compare(engine, contents)
+        else:
+            contents = {}
+            with refusing(saved):
+                parts = new_shards.saved_weights(engine, folder)
+            path, client_state = new_shards.load_weights(engine, plain_load, folder, parts, options)
     return Loaded(str(saved.folders[0] / Path(path).name), client_state, contents)
 
 
@@ -139,7 +153,8 @@ def _collected(saved: Saved, stack: ExitStack) -> Path:
         with refusing(saved):
             for files in zip(*workers, strict=True):
                 _write_mean(files, draft.path / files[0].name)
-        _log("Training continues from the mean of the saved workers, with worker 0's optimizer.")
+        optimizer = ", with worker 0's optimizer" * saved.loads_optimizer
+        _log(f"Training continues from the mean of the saved workers{optimizer}.")
     elif len(saved.folders) > 1:
         _log("Training continues from the saved worker 0.")
     return draft.path
@@ -252,10 +267,11 @@ def refusing(saved: Saved) -> Iterator[list[Exception]]:
     except Exception as error:
         reason = error if isinstance(error, RuntimeError | ValueError) else repr(error)
         size = advice(f'"replica_size": {saved.shards}', f"--replica-size {saved.shards}")
+        alternative = advice(", or pass load_optimizer_states=False") * saved.loads_optimizer
         raise RuntimeError(
             f"{saved.folders[0]} is sharded otherwise than this job, and could not be converted "
             f"({reason}); its files are unchanged, so resume with {size}, "
-            "which needs no conversion" + advice(", or pass load_optimizer_states=False")
+            f"which needs no conversion{alternative}"
         ) from error
 
 

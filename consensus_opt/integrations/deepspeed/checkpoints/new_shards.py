@@ -5,8 +5,9 @@ DeepSpeed then loads the result as it loads a shard that this rank has saved.
 """
 
 import copy
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
@@ -106,6 +107,73 @@ def load(
         return plain_load(str(folder.parent), folder.name, **options)
 
 
+def saved_weights(engine: Any, folder: Path) -> dict[str, list[Tensor]]:
+    """Return the saved parts of each weight of a model at stage 3, whatever its optimizer is."""
+    saved = defaultdict[str, list[Tensor]](list)
+    for part, _ in _saved_parts(folder):
+        saved[part.name].append(part.masters.detach())
+    found = {}
+    for name, parameter in engine.module.named_parameters():
+        if name not in saved:  # it was frozen, or it is new
+            continue
+        size = sum(map(len, saved[name]))
+        if size != parameter.ds_numel:
+            raise ValueError(f"the saved {name} has {size} values, and not {parameter.ds_numel}")
+        found[name] = saved[name]
+    return found
+
+
+@torch.no_grad()
+def load_weights(
+    engine: Any,
+    plain_load: Callable[..., Any],
+    folder: Path,
+    parts: dict[str, list[Tensor]],
+    options: dict[str, Any],
+) -> Any:
+    """Do as :func:`load` does with these weights, and leave the optimizer's state as it is."""
+    _load_module(engine, folder, options)
+    for name, parameter in engine.module.named_parameters():
+        if name in parts:
+            _write_whole(parameter, torch.cat(parts[name]).view(parameter.ds_shape))
+    # Without this option, some releases of DeepSpeed would read the weights once more.
+    options = options | {"load_optimizer_states": True}
+    no_shards = patched(engine, _load_zero_checkpoint=lambda *_, **__: True)
+    with patched(engine, load_universal_checkpoint=lambda: True), no_shards:
+        loaded = plain_load(str(folder.parent), folder.name, **options)
+    engine.optimizer.refresh_fp32_params()
+    for master, pieces in masters_of(engine):  # the weights may have rounded their masters
+        for piece in pieces:
+            if values := parts.get(engine.param_names[piece.weight]):
+                _copy_overlap(torch.cat(values), 0, piece, master)
+    return loaded
+
+
+def with_masters_from_weights(engine: Any) -> AbstractContextManager[None]:
+    """Return a block for a load without the optimizer, which takes any number of saved shards.
+
+    DeepSpeed would refuse the saved masters of another number. Below stage 3, it has loaded the
+    whole weights by then, from which the masters follow.
+    """
+    plain = engine._load_zero_checkpoint
+
+    def load_masters(*args: Any, **kwargs: Any) -> Any:
+        is_sharded_alike = engine.loaded_checkpoint_dp_world_size == engine.seq_dp_world_size
+        if is_sharded_alike or engine.load_universal_checkpoint():
+            return plain(*args, **kwargs)
+        engine.optimizer.refresh_fp32_params()
+        return True
+
+    return patched(engine, _load_zero_checkpoint=load_masters)
+
+
+def _write_whole(parameter: Any, values: Tensor) -> None:
+    """Give a parameter of stage 3 these values; collective."""
+    parameter.all_gather()
+    parameter.data.copy_(values)
+    parameter.partition(has_been_updated=True)
+
+
 def _load_module(engine: Any, folder: Path, options: dict[str, Any]) -> None:
     """Load the buffers and frozen weights, which DeepSpeed skips in a universal checkpoint."""
     is_stage_3 = engine.zero_optimization_stage() == 3
@@ -122,9 +190,7 @@ def _load_module(engine: Any, folder: Path, options: dict[str, Any]) -> None:
         if is_stage_3 and name in fragments[0]:
             padded = torch.cat([each[name].flatten() for each in fragments])
             shape = models[0]["frozen_param_shapes"][name]
-            parameter.all_gather()
-            parameter.data.copy_(padded[: shape.numel()].view(shape))
-            parameter.partition(has_been_updated=True)
+            _write_whole(parameter, padded[: shape.numel()].view(shape))
 
 
 def compare(engine: Any, saved: checksums.Contents) -> None:
