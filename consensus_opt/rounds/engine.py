@@ -138,6 +138,11 @@ class Engine:
         """Return what identical workers have to agree on, such as the engine's own loss scale."""
         return []
 
+    @property
+    def is_current(self) -> bool:
+        """Whether the transport is that of the present workers, and no new one is to come."""
+        return True
+
     def new_transport(self) -> Transport | None:
         """Return a transport if the workers have changed (elastic training)."""
         return None

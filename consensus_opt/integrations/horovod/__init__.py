@@ -90,8 +90,8 @@ class DistributedOptimizer(ConsensusOptimizer):
         options: Further arguments of :class:`~consensus_opt.ConsensusOptimizer`.
 
     Note:
-        Under ``hvd.elastic``, the first step after each reset takes the latest clock, and restarts
-        the controller and the topology's cycle.
+        Under ``hvd.elastic``, the first step after a resume or a reset takes the latest clock, and
+        restarts the controller and the topology's cycle.
     """
 
     def __init__(

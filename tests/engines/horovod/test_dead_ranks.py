@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks.common import launchers
 from tests.engines.horovod.rank import GLOO, MPI, PATIENT
-from tests.support.launchers import launch_loosely
+from tests.support.launchers import launch, launch_loosely
 
 pytestmark = pytest.mark.horovod
 
@@ -44,6 +44,10 @@ def run_elastic(tmp_path: Path, module: str, argument: str) -> str:
 @pytest.mark.parametrize("where", ["inside", "after"])
 def test_elastic_goes_on_after_a_death_in_validation(tmp_path: Path, where: str) -> None:
     assert "1 worker ends at step 9" in run_elastic(tmp_path, "validation", where)
+
+
+def test_an_elastic_job_resumes_without_a_warning() -> None:
+    assert launch(GLOO, 2, "tests.engines.horovod.resume", [], 150, PATIENT) == [(2, 8, [])] * 2
 
 
 def test_elastic_goes_on_after_a_death_and_takes_in_a_new_worker(tmp_path: Path) -> None:
