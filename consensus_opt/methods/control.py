@@ -142,7 +142,8 @@ class KeepBelow(Control):
         the target, with a margin of two standard errors. If ``max_exchanges`` do not reach the
         target, the round ends after them and training goes on. Above 1,000,000 there is no limit,
         and a round raises ``ValueError`` if the target cannot be reached. Outside ``during`` a
-        round makes one exchange. Its default is the first half, where the distance matters most.
+        round makes one exchange, and still measures the distance, so that the phases can be
+        compared. Its default is the first half, where the distance matters most.
 
         Source: Kong et al., "Consensus Control for Decentralized Deep Learning", ICML 2021 (the
         rule: repeat exchanges until the distance is below the target). Predicting their number from
@@ -181,13 +182,13 @@ class KeepBelow(Control):
 
     def decide(self, step: int, total: int | None, measure: Measure, memory: Memory) -> Outcome:
         progress = 1.0 if total is None else min(step / total, 1.0)
-        if not self.during[0] < progress <= self.during[1]:
-            return Outcome(1)
         forecast = measure(self.meter)
         limit, now = self.target, next(forecast)
         if isinstance(limit, Target):
             limit = limit.at(step, total, now, memory)
         made, after = 1, next(forecast)
+        if not self.during[0] < progress <= self.during[1]:
+            return Outcome(made, after.value)
         while made < self.max_exchanges and after.upper > limit:  # also ends at a NaN distance
             if made == MAX_EXCHANGES or after.value <= 1e-9 * now.value:  # only rounding is left
                 advice = f"no number of exchanges reaches the target {limit:g}; write 16"

@@ -39,6 +39,9 @@ class RecordOracle:
         force, total, control = self.method.force, self.total, self.method.control
         assert record.pull == pytest.approx(strength(force.pull, record.step, total, lr), abs=1e-12)
         assert record.push == pytest.approx(strength(force.push, record.step, total, lr), abs=1e-12)
+        if isinstance(control, KeepBelow):
+            assert record.distance is not None
+            self._update_phi(control)
         if isinstance(control, Fixed):
             assert record.exchanges == control.exchanges
             # Each worker's share of an all-reduce is rounded down, once a buffer.
@@ -49,9 +52,7 @@ class RecordOracle:
         elif self._is_controlled(record.step):
             self._check_control(record, control)
         else:
-            assert record.exchanges == 1
-        if isinstance(control, KeepBelow) and record.distance is not None:
-            self.squares, self.steps = 0.0, 0
+            assert (record.exchanges, record.target) == (1, None)
 
     def check_distances(
         self,
@@ -74,7 +75,7 @@ class RecordOracle:
         elif isinstance(self.method.average, AllReduce) and record.distance_source == "exact":
             assert record.distance == 0.0
         # In the other rounds an all-reduce reports the radius, which is compared above.
-        if record.distance_source == "sketch" and self._is_controlled(record.step):
+        if record.distance_source == "sketch" and isinstance(self.method.control, KeepBelow):
             exact = float((rows - rows.mean(0)).square().sum(1).mean().sqrt())
             self._check_sketch(record, exact, noise, parameters)
 
@@ -90,14 +91,17 @@ class RecordOracle:
         assert record.distance is not None
         if record.target is not None and record.exchanges < control.max_exchanges:
             assert record.distance <= record.target
+        if isinstance(control.target, GradientNorm) and self.weight > 0:
+            target = control.target.rho * (self.phi / self.weight) ** 0.5
+            assert record.target == pytest.approx(target, rel=1e-2, abs=1e-6)
+
+    def _update_phi(self, control: KeepBelow) -> None:
         if isinstance(control.target, GradientNorm):
             keep = control.target.decay**self.steps
             mean = self.squares / self.steps if self.steps else 0.0
             self.phi = keep * self.phi + (1 - keep) * mean
             self.weight = keep * self.weight + (1 - keep)
-            if self.weight > 0:
-                target = control.target.rho * (self.phi / self.weight) ** 0.5
-                assert record.target == pytest.approx(target, rel=1e-2, abs=1e-6)
+        self.squares, self.steps = 0.0, 0
 
     def _bytes(self, exchanges: list[Any], values: Values, travelling: Collection[Any]) -> int:
         """What the exchanges of a round send, over all workers."""

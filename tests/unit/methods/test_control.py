@@ -130,17 +130,16 @@ def test_no_more_exchanges_are_made_than_the_exact_distance_needs_by_much() -> N
     assert held >= 99
 
 
-def test_outside_of_its_part_of_training_a_round_makes_one_exchange_and_measures_nothing() -> None:
+def test_outside_of_its_part_of_training_a_round_makes_one_exchange_and_still_measures() -> None:
+    def check(record: RoundRecord, rows: Tensor) -> None:
+        assert record.distance == pytest.approx(exact(rows), rel=1e-4)
+        assert record.distance_source == "sketch"
+
     method = consensus_control("ring", 0.3, during=(0.2, 0.6), accelerated=False)
-    _, records = run(method, 10, total_steps=10)
+    _, records = run(method, 10, check=check, total_steps=10)
     on = [r.step for r in records if r.target is not None]
     assert on == [3, 4, 5, 6]
-    for record in records:
-        if record.step in on:
-            assert record.exchanges > 1
-            assert record.distance_source == "sketch"
-        else:
-            assert (record.exchanges, record.distance, record.distance_source) == (1, None, None)
+    assert [r.step for r in records if r.exchanges != 1] == on
 
 
 def test_a_training_that_is_longer_than_was_said_stays_in_its_last_part() -> None:
