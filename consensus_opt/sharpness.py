@@ -4,13 +4,15 @@ Each function is a collective call outside of ``averaged()``: it loads the mean 
 it, and restores the state bitwise. ``loss()`` returns the current training loss: on
 the same data on all workers, in ``eval()`` mode; for stacked workers, one for each row. Workers
 evaluate different points in parallel, so ``loss()`` must not call ``mean_of()``.
-``buffers`` are those of the mean model, as for ``averaged()``.
+
+``buffers`` are as for ``averaged()``. **With BatchNorm, pass** ``buffers=Recompute(batches)``, with
+the same few batches on all workers: each point then gets statistics of its own. Otherwise all keep
+those of the mean model, and the loss rises mostly because these no longer fit.
 
 Flatness depends on the scale of the parameters, so compare models of similar norm, or pass
 ``normalize=True``. As in DPPF's paper, each parameter tensor of the mean model and of the workers
-is then scaled to a Frobenius norm of 1 first. That changes what the model computes, so BatchNorm
-needs ``buffers=Recompute(batches)``. A ``Simulation`` holds all layers in one tensor: there pass
-``normalize=simulation.model``, and with BatchNorm a ``loss()`` in training mode.
+is then scaled to a Frobenius norm of 1 first. A ``Simulation`` holds all layers in one tensor:
+there pass ``normalize=simulation.model``, and with BatchNorm a ``loss()`` in training mode.
 """
 
 import copy
@@ -18,6 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
+from warnings import warn
 
 import torch
 from torch import Tensor, nn
@@ -25,16 +28,21 @@ from torch.optim.swa_utils import update_bn
 
 from consensus_opt.errors import integer, positive
 from consensus_opt.optimizer.consensus_optimizer import ConsensusOptimizer
-from consensus_opt.optimizer.mean_model.batch_norm import Buffers
+from consensus_opt.optimizer.mean_model.batch_norm import Buffers, Recompute, batch_norms
 from consensus_opt.optimizer.mean_model.scaling import layer_sizes, scaled
 from consensus_opt.optimizer.mean_model.snapshot import Snapshot
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.transport import Transport, total
+from consensus_opt.transports.raise_on_all_ranks import raise_on_all_ranks
+from consensus_opt.transports.transport import SoloTransport, Transport, total
 
 type Loss = Callable[[], Any]
 type Rows = list[Tensor]
 _TRIES = 40
 _MAX_STEPS = 1000
+_STALE_STATISTICS = (
+    "the model has BatchNorm layers, and with buffers={!r} they keep their statistics at every "
+    "point, so the loss there comes out too high; write buffers=Recompute(batches)"
+)
 
 
 @dataclass(frozen=True)
@@ -79,7 +87,7 @@ def inverse_mean_valley(
     s_m is the distance from x_A, along ``u_m = (x_m - x_A) / ||x_m - x_A||``, at which the loss
     reaches ``kappa L(x_A)``, within 1 %. For losses near 0 give ``rise``: the limit is then
     ``L(x_A) + rise``. With ``step``, s_m is the first of 1,000 multiples of it at which the loss
-    has reached the limit, or else infinite. All points are evaluated with the same buffers.
+    has reached the limit, or else infinite.
 
     A ``probe`` takes local steps from x_A, on this worker's own data and with an optimizer of its
     own. Their end points define the directions instead of the workers. This also works if the
@@ -279,6 +287,7 @@ class _Mean:
         self._optimizer = optimizer
         self._loss = loss
         self._transport = optimizer.connect()
+        self._has_checked_statistics = False
         self.workers = self._transport.size
         self.zeros = torch.zeros(self._transport.batch, dtype=torch.float64)
 
@@ -292,6 +301,9 @@ class _Mean:
         self, buffers: Buffers, normalize: bool | nn.Module, probe: Callable[[], Any] | None = None
     ) -> Iterator[_Mean]:
         """Load the mean model, clear gradients, and measure the workers' offsets from it."""
+        if isinstance(buffers, Recompute) and isinstance(buffers.batches, Iterator):
+            buffers = replace(buffers, batches=list(buffers.batches))  # each point reads them
+        self._buffers = buffers
         sizes = layer_sizes(self._optimizer, normalize, buffers) if normalize else None
         self._settings = {"normalize": True} if normalize else {}
         offset = self._offset() if probe is None else []
@@ -371,9 +383,27 @@ class _Mean:
     def losses(self, *steps: tuple[Rows, Tensor]) -> Tensor:
         """Return the loss, shape ``batch``, at x_A plus these (direction, distance) steps."""
         self._load(*steps)
+        self._fit_statistics()
         found = torch.as_tensor(self._loss(), dtype=torch.float64, device="cpu")
+        self._check_statistics()
         shards: Transport = self._optimizer.workers.shards
         return total(found.expand(self.zeros.shape).unsqueeze(-1), shards)[..., 0] / shards.size
+
+    def _fit_statistics(self) -> None:
+        """Recompute them for this worker's point alone, because the others are at other points."""
+        if isinstance(self._buffers, Recompute):
+            with raise_on_all_ranks(self._transport, "recompute BatchNorm statistics"):
+                for model in filter(batch_norms, self._optimizer.models):
+                    self._buffers.run(model, SoloTransport())
+
+    def _check_statistics(self) -> None:
+        """Warn once if ``loss()`` has just used statistics that belong to another point."""
+        if self._has_checked_statistics or isinstance(self._buffers, Recompute):
+            return
+        self._has_checked_statistics = True
+        layers = (*batch_norms(model) for model in self._optimizer.models)
+        if not all(layer.training for layer in layers):
+            warn(_STALE_STATISTICS.format(self._buffers), skip_file_prefixes=(__file__,))
 
     def gradient(self) -> Rows:
         """Return the direction of the gradient at x_A."""

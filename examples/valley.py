@@ -16,7 +16,7 @@ from imagenet_data import held_out, training_batches
 from imagenet_jobs import Job
 from torch.nn.functional import cross_entropy
 
-from consensus_opt import ConsensusOptimizer, local_sgd, sharpness
+from consensus_opt import ConsensusOptimizer, Recompute, local_sgd, sharpness
 
 PROBE_STEPS = 4
 PROBE_LR = 1e-3
@@ -54,7 +54,9 @@ def main() -> None:
     fitted = validate(model, held_out("train", recipe, options, job.rank, job.size), job)
     inner = torch.optim.SGD(model.parameters())
     optimizer = ConsensusOptimizer(inner, local_sgd(1), model=model, broadcast=False)
-    found = sharpness.inverse_mean_valley(optimizer, loss, rise=RISE, probe=probe)
+    has_batch_norm = any(isinstance(each, torch.nn.BatchNorm2d) for each in model.modules())
+    buffers = Recompute([images]) if has_batch_norm else "average"
+    found = sharpness.inverse_mean_valley(optimizer, loss, rise=RISE, probe=probe, buffers=buffers)
     if job.rank == 0:
         print(f"training {fitted}, norm {found.norm:.1f}, Inverse Mean Valley {found.value:.3f}")
 

@@ -1,5 +1,6 @@
 """Sharpness and ensembles over real ranks: what stacked workers find, and every bit restored."""
 
+import copy
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ from torch.distributed.fsdp import fully_shard
 
 from consensus_opt import (
     ConsensusOptimizer,
+    Recompute,
     StackedTransport,
     checkpoint,
     gossip_sgd,
@@ -125,3 +127,21 @@ def test_a_sharded_replica_has_the_valley_of_a_whole_one() -> None:
     pieces, wholes = run_ranks(4, in_pieces), run_ranks(2, whole)
     for found in pieces:
         assert found == pytest.approx(wholes[0], rel=0.02)
+
+
+def with_batch_norm(rank: int) -> tuple[float, float]:
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, 3))
+    inner = torch.optim.SGD(model.parameters())
+    optimizer = ConsensusOptimizer(inner, local_sgd(50), model=model)
+    train(model, optimizer, range(2), rank)
+    model[0].bias.data += rank  # only the statistics of this worker's own point make up for that
+    worker = copy.deepcopy(model)
+    torch.optim.swa_utils.update_bn([X], worker)
+    found = sharpness.along(optimizer, lambda: loss_of(model.eval()), [1.0], Recompute([X]))
+    return found[rank, 0].item(), loss_of(worker.eval()).item()
+
+
+def test_each_rank_recomputes_the_statistics_of_its_own_point() -> None:
+    for found, expected in run_ranks(2, with_batch_norm):
+        assert found == pytest.approx(expected, rel=1e-4)
