@@ -5,7 +5,7 @@ workers stay identical, and send gradients in 2, 4 or 8 bits. Under ``controlled
 ``consensus_control()``, ``dppf()`` and the others they take local steps, and average their models.
 """
 
-from consensus_opt import sharpness
+from consensus_opt import checkpoint, sharpness, simulation, valley
 from consensus_opt.errors import EndOfDataError, NotFiniteError, PeerError, RankMismatchError
 from consensus_opt.gradient_sync.hook import QuantizedState, quantized_hook
 from consensus_opt.integrations import autopatch  # noqa: F401
@@ -80,6 +80,7 @@ __all__ = [
     "Topology",
     "Transport",
     "auto",
+    "checkpoint",
     "consensus_control",
     "controlled_streaming",
     "diloco",
@@ -95,6 +96,8 @@ __all__ = [
     "quantized_gradients",
     "quantized_hook",
     "sharpness",
+    "simulation",
     "slowmo",
     "streaming",
+    "valley",
 ]

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.harness import run_ranks
+from tests.support.harness import error_of, run_ranks
 
 LINES = Path(__file__).with_name("names.txt").read_text().splitlines()
 ENGINES = ("deepspeed", "horovod", "mpi")
@@ -77,3 +77,11 @@ def test_the_check_notices_what_would_break_a_program() -> None:
     lines = ["gone", "Every.gone", "Every(steps)", "local_sgd()", "lsgd(pull, period)"]
     lines += ["lsgd(period=5)", "dppf(period, radius)"]
     assert len(broken(0, lines)) == len(lines)
+
+
+def test_each_name_of_the_reference_works_after_a_plain_import() -> None:
+    pages = (Path(__file__).parents[2] / "docs" / "reference").glob("*.md")
+    names = {*re.findall(r"\bconsensus_opt(?:\.\w+)+", page.read_text()) for page in pages}
+    assert "consensus_opt.checkpoint.save" in names
+    without_engines = (n for n in names if not engine_of(n.removeprefix("consensus_opt.")))
+    assert error_of("\n".join(["import consensus_opt", *sorted(without_engines)])) == "nothing"
