@@ -264,7 +264,8 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         - ``ddp_bytes``: what an all-reduce of gradients between the workers would have sent
         - ``gradient_bytes``, only if the script still averages gradients between workers: the
           ``ddp_bytes`` of those steps, which ``bytes_sent`` includes
-        - ``wait_share``: the fraction of the time spent waiting for rounds
+        - ``wait_share``: the fraction of the time up to the last round that this process spent
+          waiting, also for other optimizers
         - the latest ``distance``, ``target``, ``bits``, ``push``, ``radius``, ``target_radius`` and
           ``quantization_error``, if the method has them
         - ``differed_at_step``, only if ``quantized_gradients()`` has found that its workers differ
@@ -273,8 +274,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
 
     def log_summary(self) -> None:
         """Print the summary that rank 0 otherwise prints at exit."""
-        self._keeper.monitor.log.is_muted = False
-        self._keeper.monitor.log.finish()
+        self._keeper.monitor.log.summarize()
 
     def __repr__(self) -> str:
         workers = self._keeper.state.workers
@@ -379,7 +379,8 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         """Report the training loss of this step to methods that use it, such as ``lsgd()``.
 
         Call it before ``step()``. A loss that a closure returns is reported automatically. Stacked
-        workers pass one loss each.
+        workers pass one loss each. Under ``dppf()`` it goes into the records, from which
+        ``consensus-opt report`` tells whether the model underfits.
         """
         self._keeper.report_loss(loss)
 

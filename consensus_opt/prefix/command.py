@@ -52,6 +52,13 @@ except ValueError as error:
     help="A file to which rank 0 appends what consensus-opt report draws.",
 )
 @click.option(
+    "--keep-workers",
+    type=click.Path(file_okay=False, writable=True),
+    metavar="FOLDER",
+    help="Save each worker's own weights there before the last step averages them, for "
+    "consensus_opt.valley or an ensemble.",
+)
+@click.option(
     "--replica-size",
     type=click.IntRange(1),
     metavar="N",
@@ -73,6 +80,7 @@ def run(
     method: str | None,
     total_steps: int | None,
     records: str | None,
+    keep_workers: str | None,
     replica_size: int | None,
     check_identical: bool,
     to_plain: bool,
@@ -99,7 +107,14 @@ def run(
     if total_steps is not None:
         options += f",total-steps={total_steps}"
     if records:
-        options += f",records={_encoded(os.path.abspath(os.path.expanduser(records)))}"
+        options += f",records={_encoded_path(records)}"
+    if keep_workers:
+        if method is None:
+            raise click.UsageError(
+                "--keep-workers needs workers that differ, and without --method they stay "
+                "identical; add --method dppf, or leave --keep-workers out."
+            )
+        options += f",keep-workers={_encoded_path(keep_workers)}"
     variables = _variables(options)
     program, *arguments = command
     if _ISOLATED.match(" ".join([Path(program).name, *arguments])):
@@ -132,6 +147,10 @@ def _check_method(text: str) -> None:
 def _encoded(text: str) -> str:
     """Return hexadecimal digits, because ssh, pdsh and srun each interpret other characters."""
     return os.fsencode(text).hex()
+
+
+def _encoded_path(path: str) -> str:
+    return _encoded(os.path.abspath(os.path.expanduser(path)))
 
 
 def _variables(options: str) -> dict[str, str]:

@@ -27,6 +27,7 @@ from consensus_opt.integrations.from_json.sinks import open_sinks
 from consensus_opt.methods.recipes import quantized_gradients
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.mean_model.modes import Modes
+from consensus_opt.prefix import kept_workers
 from consensus_opt.prefix.auto import Follower
 from consensus_opt.prefix.guarantees.channel import Connect
 from consensus_opt.prefix.guarantees.script import ScriptHooks
@@ -35,6 +36,7 @@ from consensus_opt.prefix.guarantees.weights import Weights
 from consensus_opt.prefix.last_step import Training
 from consensus_opt.prefix.notices import NOTICE_SECONDS, Logs, place, say, say_on_rank_0
 from consensus_opt.prefix.options import Options
+from consensus_opt.rounds.monitoring import run_log
 from consensus_opt.rounds.monitoring.telemetry import Sink
 
 LACKS_COMMAND = (
@@ -84,7 +86,8 @@ class PrefixedJob:
         """Follow these options from now on."""
         self.options = options
         self.given_method = options.method
-        self.training = Training(options.total_steps, is_edited=options.may_change)
+        kept = kept_workers.in_folder(options.keep_workers) if options.keep_workers else None
+        self.training = Training(options.total_steps, is_edited=options.may_change, kept=kept)
 
     def serving(self, framework: Any) -> PrefixedJob:
         """Return the job that one of our classes has given to a framework's object, or this one."""
@@ -103,6 +106,7 @@ class PrefixedJob:
     def begin_loop(self, done: int, total: float) -> None:
         """Take note that a framework begins its loop, with so many steps done and in all."""
         self.training.begin_loop(done, total)
+        run_log.begin_training()
         self._logs.begin_training()
 
     def evaluate(self) -> None:
@@ -185,6 +189,7 @@ class PrefixedJob:
                 optimizer.total_steps = self.options.total_steps
             return
         self._logs.add(workers.monitor.log)
+        self.script.losses.follow(optimizer)
 
         def make_supervisor() -> Supervisor:
             written = weights or Weights(optimizer.models)

@@ -17,6 +17,7 @@ from consensus_opt.errors import TIMEOUT
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.prefix.guarantees.obstacles import workers_differ
 from consensus_opt.prefix.guarantees.supervisor import Supervisor
+from consensus_opt.prefix.kept_workers import KeptWorkers
 from consensus_opt.prefix.notices import explain_long_wait, say_on_rank_0
 
 _SAVES_OWN = " What the script saves before that is worker 0's model."
@@ -95,12 +96,16 @@ class Training:
     """The optimizers that take local steps in this process, and the length of their training.
 
     A script that ``is_edited`` for our classes or DeepSpeed's block can ask for the mean itself.
+    ``kept`` saves the workers before they are averaged.
 
     Attributes:
         own_lengths: The ``total_steps`` of each optimizer that the script or a block has made.
     """
 
-    def __init__(self, total_steps: int | None, is_edited: bool = False) -> None:
+    def __init__(
+        self, total_steps: int | None, is_edited: bool = False, kept: KeptWorkers | None = None
+    ) -> None:
+        self._kept = kept
         self.total_steps = total_steps
         self.own_lengths: Any = WeakIdKeyDictionary()
         self.is_edited = is_edited
@@ -127,7 +132,7 @@ class Training:
         for supervisor, progress in (self._in_loop or {}).items():
             if progress.needs_average or progress.has_ended:
                 if workers_differ(supervisor.optimizer.workers):
-                    _average(supervisor.optimizer, supervisor)
+                    _average(supervisor.optimizer, supervisor, self._kept)
                 supervisor.common_model.note_equal()
                 progress.needs_average = False
         self._in_loop = None
@@ -138,7 +143,7 @@ class Training:
         followed = Followed(_Progress())
         monitor = optimizer.workers.monitor
         monitor.saves.stop()
-        optimizer.workers.context.diagnostics.watch(None)  # the first step may be the same on all
+        monitor.excuses_next_step = True  # the library may have averaged its gradients
         if not (self.is_edited and optimizer.method.topology is not None):
             monitor.log.saved_model = followed.progress.saved_model
             monitor.log.missing_mean = followed.progress.final_warning
@@ -259,7 +264,7 @@ class Training:
         # A script counts either its batches or its updates, and a skipped step parts the two.
         dropped = 0 if supervisor is None else supervisor.bad_steps.dropped
         if last_step in (progress.clock, progress.clock + dropped) or may_not_step_again:
-            _average(optimizer, supervisor)
+            _average(optimizer, supervisor, self._kept)
             progress.needs_average = False
         elif progress.clock > last_step:
             option = '"total_steps"' if self.is_edited else "--total-steps"
@@ -272,7 +277,9 @@ def _may_skip(progress: _Progress, supervisor: Supervisor) -> bool:
     return progress.last_step is None or not progress.last_step - 2 <= batches < progress.last_step
 
 
-def _average(optimizer: ConsensusOptimizer, supervisor: Supervisor | None) -> None:
+def _average(
+    optimizer: ConsensusOptimizer, supervisor: Supervisor | None, kept: KeptWorkers | None
+) -> None:
     """Set all workers to their mean; collective.
 
     The backward pass for another optimizer may be still to come. Autograd would refuse it if it saw
@@ -283,6 +290,8 @@ def _average(optimizer: ConsensusOptimizer, supervisor: Supervisor | None) -> No
         supervisor.common_model.statistics.repair()
         supervisor.common_model.forget()  # a rank that is behind may still ask for the mean
     workers.keeper.drain()
+    if kept is not None:
+        kept.save(optimizer)
     buffers = (each for model in optimizer.models for each in model.buffers())
     with _unsafe_preserve_version_counter(tuple(b for b in buffers if not b.is_inference())):
         ConsensusOptimizer.synchronize(optimizer)  # Horovod's subclass uses that name for gradients

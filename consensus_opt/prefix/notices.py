@@ -3,7 +3,6 @@
 import logging
 import time
 from functools import cache, partial
-from multiprocessing.util import Finalize
 from typing import NamedTuple
 
 from consensus_opt.advice import DIVERGING_RANKS
@@ -11,7 +10,6 @@ from consensus_opt.backends import launcher, threads
 from consensus_opt.log import LOG, write
 from consensus_opt.rounds.guard import Guard
 from consensus_opt.rounds.monitoring.run_log import RunLog
-from consensus_opt.rounds.monitoring.wording import size_of
 
 NOTICE_SECONDS = 60
 """After this time at the latest, a rank says for what it is waiting."""
@@ -51,36 +49,19 @@ def say(text: str) -> None:
 
 
 class Logs:
-    """Keeps a script with many optimizers in a row from printing the lines of each."""
+    """Keeps a script with many optimizers in a row from printing the start line of each."""
 
     def __init__(self) -> None:
         self._in_training = 0
-        self._muted: list[RunLog] = []
 
     def begin_training(self) -> None:
         """Count anew: a framework logs each of its trainings anyway."""
         self._in_training = 0
 
     def add(self, log: RunLog) -> None:
-        """Let the first few optimizers log, and the last one when the process ends."""
+        """Let only the first few optimizers announce themselves; the summary covers all."""
         self._in_training += 1
-        if self._in_training <= _LOGGED_OPTIMIZERS:
-            return
-        log.is_muted = True
-        if not self._muted:
-            Finalize(None, self._finish, exitpriority=1)
-        self._muted.append(log)
-
-    def _finish(self) -> None:
-        *others, last = self._muted
-        if others and LOG.isEnabledFor(logging.INFO):
-            sent = sum(each.figures()["link_bytes"] for each in others)
-            say_on_rank_0(
-                f"The log leaves out {len(others)} of the script's optimizers, with which this "
-                f"worker sent {size_of(sent)}."
-            )
-        last.is_muted = False
-        last.finish()
+        log.is_muted = self._in_training > _LOGGED_OPTIMIZERS
 
 
 def explain_long_wait(guard: Guard, timeout: float) -> None:

@@ -24,6 +24,7 @@ class Options:
         records: The path of the file for ``consensus-opt report``, if it is given.
         to_plain: Whether the job only converts its checkpoint for plain DeepSpeed.
         may_change: Whether the script can call ``set_method()``, as it can through our classes.
+        keep_workers: The folder for the workers' last weights, if it is given.
     """
 
     text: str
@@ -33,12 +34,16 @@ class Options:
     records: str | None
     to_plain: bool = False
     may_change: bool = False
+    keep_workers: str | None = None
 
     @classmethod
     def parse(cls, text: str) -> Options:
         """Read the variable, whose commas ``deepspeed/env_file.py`` may have made plus signs."""
         values = dict(option.split("=", 1) for option in re.split("[,+]", text))
         records = _decoded(values.pop("records", ""))
+        keep_workers = _decoded(values.get("keep-workers", ""))
+        if keep_workers:
+            values["keep-workers"] = "yes"  # all ranks take part, but their folders may differ
         method = quantized_gradients()
         if "method" in values:
             method = read_method(_decoded(values["method"]))
@@ -53,6 +58,7 @@ class Options:
             total_steps=int(values["total-steps"]) if "total-steps" in values else None,
             records=records or None,
             to_plain="to-plain" in values,
+            keep_workers=keep_workers or None,
         )
 
     @property

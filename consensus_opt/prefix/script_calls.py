@@ -3,7 +3,7 @@
 A script that reduces its loss in each step waits for a slow machine there, and not in our rounds.
 """
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from inspect import Signature, signature
 from typing import Any
@@ -17,6 +17,7 @@ from torch.utils._pytree import tree_leaves
 from consensus_opt.backends import process_groups, traffic
 from consensus_opt.backends.gradients.coordinator import is_unguarded
 from consensus_opt.patching import after_import, wrap
+from consensus_opt.rounds.monitoring.script_traffic import ScriptTraffic
 from consensus_opt.rounds.step_timer import waiting_in_script
 
 _OF_TORCH = (
@@ -36,6 +37,7 @@ def install(note_transfer: _Note) -> None:
     torch's collectives are closures around the real function, and we wrap that one. So a script may
     have imported them by name, and the compiler still recognizes them.
     """
+    ScriptTraffic.count(0)
     for name in _OF_TORCH:
         function = getattr(distributed_c10d, name)
         for cell in function.__closure__:
@@ -53,13 +55,18 @@ def _call(
     ranks = distributed_c10d._world.pg_group_ranks.get(group)
     if ranks is None or process_groups.is_own(group):
         return original(*args, **kwargs)
-    traffic.count(ranks, _bytes_of(name, given, ranks))
+    _count(ranks, _bytes_of(name, given, ranks))
     if name.startswith(_TRANSFERS):
         note(list(given.values()), ranks)
     if given.get("async_op") or len(ranks) < dist.get_world_size():
         return original(*args, **kwargs)
     with waiting_in_script():
         return original(*args, **kwargs)
+
+
+def _count(ranks: Iterable[int], size: int) -> None:
+    traffic.count(ranks, size)
+    ScriptTraffic.count(size)
 
 
 def _bytes_of(name: str, given: Mapping[str, Any], ranks: Mapping[int, int]) -> int:
@@ -79,7 +86,7 @@ def _bytes_of(name: str, given: Mapping[str, Any], ranks: Mapping[int, int]) -> 
 
 def _broadcast_for_ddp(original: Any, group: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
     sizes = (traffic.broadcast_bytes(each, group.rank(), group.size()) for each in tensors)
-    traffic.count(distributed_c10d._world.pg_group_ranks.get(group, ()), sum(sizes))
+    _count(distributed_c10d._world.pg_group_ranks.get(group, ()), sum(sizes))
     with waiting_in_script():
         return original(group, tensors, *args, **kwargs)
 
@@ -98,9 +105,7 @@ def _broadcast_in_horovod(
     original: Any, tensor: Tensor, output: Tensor, root: int, name: str, group: Any
 ) -> Any:
     if not is_unguarded():  # our transport counts its own
-        traffic.count(
-            group.ranks, traffic.broadcast_bytes(tensor, group.rank() - root, group.size())
-        )
+        _count(group.ranks, traffic.broadcast_bytes(tensor, group.rank() - root, group.size()))
     return original(tensor, output, root, name, group)
 
 
@@ -108,7 +113,7 @@ def _send_in_horovod(reduces: bool, original: Any, tensor: Tensor, /, *arguments
     if not is_unguarded():
         group = arguments[-1]
         copies = (group.size() - 1) * (2 / group.size() if reduces else 1)
-        traffic.count(group.ranks, round(copies * tensor.nbytes))
+        _count(group.ranks, round(copies * tensor.nbytes))
     return original(tensor, *arguments)
 
 

@@ -252,6 +252,7 @@ class Keeper(ABC):
     def expect_averaged_gradients(self) -> None:
         """Take note that all workers have the same gradients in the next step, and rightly so."""
         self.context.diagnostics.gradients.skips_next = True
+        self.monitor.excuses_next_step = True
 
     def common_values(self) -> CommonValues:
         """Return what all workers have in common while their own parameters differ."""

@@ -361,6 +361,8 @@ class Rounds(Keeper):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def report_loss(self, loss: Any) -> None:
+        if self.context.method.pushes and self.monitor.sinks:
+            self.monitor.losses.add(loss)
         if self.context.method.weighs_by == "loss":
             own = statistics.loss_of_step(self.context, loss)
             self.assign(loss=statistics.with_step(self.state.loss, own))
@@ -529,7 +531,8 @@ class Rounds(Keeper):
             "the round in flight": drops_flight,
         }
         names = [name for name, is_there in lost.items() if is_there]
-        if names and not self.context.is_elastic:  # there it happens at every change of members
+        # In elastic jobs, also in Horovod's, that happens whenever the workers connect.
+        if names and not self.context.is_elastic and self.context.engine.is_current:
             warn_of_loss(" and ".join(names), why)
         self.state = state.reset()
 

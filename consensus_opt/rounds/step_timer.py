@@ -245,6 +245,7 @@ class StepTimer:
         self._busy = 0.0
         self._device_waits = _Waits()
         self._hidden_waits = 0.0
+        self._script_waits = 0.0
 
     @property
     def seconds(self) -> float:
@@ -268,7 +269,8 @@ class StepTimer:
                 computed = self.computation.add(lap)
                 hidden = 0.0 if lap.is_exposed else self.computation.hidden_wait * lap.steps
             elsewhere = max(hidden, lap.in_script)
-            self._hidden_waits += elsewhere
+            self._script_waits += lap.in_script
+            self._hidden_waits += elsewhere - lap.in_script
             self._seconds = computed / lap.steps
             self._busy = max(0.0, lap.computed - elsewhere) / lap.steps
 
@@ -289,6 +291,11 @@ class StepTimer:
             sums.append((device, self._device_waits))
         return _adding_to(sums)
 
+    def take_script_seconds(self) -> float:
+        """Return the waits in the script's own calls, which ``take_idle_seconds`` then omits."""
+        seconds, self._script_waits = self._script_waits, 0.0
+        return seconds
+
     def take_idle_seconds(self, device: torch.device, host_wait: float) -> float:
         """Return the time lost to waiting since the last call, given how long the host has blocked.
 
@@ -296,6 +303,6 @@ class StepTimer:
         """
         self._device_waits.read()
         seen = self._device_waits.seconds if device.type == "cuda" else host_wait
-        seconds = seen + self._hidden_waits
+        seconds = seen + self._hidden_waits + self.take_script_seconds()
         self._device_waits.seconds = self._hidden_waits = 0.0
         return seconds

@@ -1,20 +1,25 @@
 """Checks of ``worker.py``'s job: our classes keep the prefix's rule, and their own arguments."""
 
+import warnings
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import lightning.pytorch as pl
 import pytest
 import torch
 import torch.distributed as dist
+from lightning.pytorch.strategies import DDPStrategy
 from torch import Tensor, nn
+from torch.utils.data import DataLoader
 
 from consensus_opt import ConsensusOptimizer, gossip_sgd, local_sgd
 from consensus_opt.integrations.accelerate import Accelerator
+from consensus_opt.integrations.lightning import ConsensusStrategy
 from consensus_opt.prefix.hidden_optimizer import STEPS
 from tests.frameworks.identical import others_wait
-from tests.frameworks.loops import LOOPS, SAVED, Net, saved_weight, sgd
+from tests.frameworks.loops import BATCH, LOOPS, SAVED, Net, data, saved_weight, sgd
 from tests.support.launchers import Checks
 from tests.support.own_weights import own
 from tests.support.problems import loss_of, mlp
@@ -118,3 +123,52 @@ def own_hook(folder: Path) -> str:
     with pytest.raises(ValueError, match="the method decides what is sent") as raised:
         accelerator.prepare(torch.optim.SGD(model.parameters(), 0.1))
     return str(raised.value)
+
+
+@CHECKS.add
+def same_batches(folder: Path) -> list[str]:
+    """Return the warnings up to the first round."""
+    accelerator, model = Accelerator(cpu=True, method=local_sgd(4)), mlp(0)
+    called, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1))
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        for step in range(4):
+            optimizer.zero_grad()
+            accelerator.backward(loss_of(called, 0, step))
+            optimizer.step()
+    return [str(each.message) for each in caught]
+
+
+class TwoPlayers(pl.LightningModule):
+    """Two layers take turns under manual optimization, and the first rests in every other batch."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        torch.manual_seed(0)
+        self.automatic_optimization = False
+        self.layers = nn.Sequential(nn.Linear(5, 4), nn.Linear(4, 1))
+
+    def training_step(self, batch: dict[str, Tensor], index: int) -> None:
+        for optimizer in self.optimizers()[index % 2 :]:
+            with self.toggled_optimizer(optimizer):
+                self.manual_backward((self.layers(batch["x"]) - 1).square().mean())
+                optimizer.step()
+                optimizer.zero_grad()
+
+    def configure_optimizers(self) -> Any:
+        return [torch.optim.SGD(each.parameters(), 0.1) for each in self.layers]
+
+
+@CHECKS.add
+def toggled_optimizers(folder: Path) -> list[Tensor]:
+    """Return the weights under DDP, and under SGD with an average after each step."""
+    found = []
+    for kind in DDPStrategy, partial(ConsensusStrategy, local_sgd(1)):
+        pl.Trainer(
+            accelerator="cpu",
+            devices=dist.get_world_size(),
+            strategy=kind(find_unused_parameters=True),
+            max_epochs=1,
+            barebones=True,
+        ).fit(module := TwoPlayers(), DataLoader(data(4), BATCH))
+        found.append(own(module))
+    return found

@@ -35,6 +35,8 @@ CHECKS = (
     "rule_lightning",
     "falls_back",
     "gossip",
+    "same_batches",
+    "toggled_optimizers",
     "own_wrapper",
     "own_starts",
     "own_hook",
@@ -148,6 +150,18 @@ def test_with_identical_workers_rank_0_may_save_alone_over_older_files(two: Resu
 def test_quantized_gradients_resume_from_a_checkpoint_of_0_4_0(two: Results, name: str) -> None:
     for rank in results(two, "released_residuals"):
         assert_resumed(*rank[name], atol=1e-6)
+
+
+@needs("same_batches")
+def test_our_accelerator_warns_in_the_first_round_of_the_same_batches(two: Results) -> None:
+    for told in results(two, "same_batches"):
+        assert sum("read the same batches" in text for text in told) == 1
+
+
+@needs("toggled_optimizers")
+def test_a_module_that_toggles_its_optimizers_trains_as_under_ddp(two: Results) -> None:
+    for plain, ours in results(two, "toggled_optimizers"):
+        torch.testing.assert_close(ours, plain)
 
 
 @needs("rank_0_exports_alone")

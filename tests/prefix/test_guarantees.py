@@ -18,6 +18,7 @@ from torch.nn.utils import parameters_to_vector
 from consensus_opt.prefix import notices, patches
 from consensus_opt.prefix.guarantees.passes import Passes
 from consensus_opt.prefix.options import Options
+from consensus_opt.rounds.monitoring import run_log
 from tests.prefix.test_local_steps import (
     adam,
     are_equal,
@@ -284,13 +285,15 @@ def the_last_step_averages_only_statistics(rank: int) -> None:
 
 @CHECKS.add
 def twenty_optimizers_print_few_lines(rank: int) -> None:
+    run_log.summarize_all()  # those of the earlier checks
     Prefix.restart(steps=2)
     with redirect_stderr(io.StringIO()) as printed:
         for _ in closing_groups(range(20)):
             after_steps(2)
-        Prefix.job._logs._finish()
+        run_log.summarize_all()
     assert len(printed.getvalue().splitlines()) <= 3 * 8, printed.getvalue()
-    assert ("leaves out 17 of the script's optimizers" in printed.getvalue()) == (rank == 0)
+    assert printed.getvalue().count("Training with 20 optimizers ended") == (rank == 0)
+    assert printed.getvalue().count("Time: 40 steps") == (rank == 0)
 
 
 def with_the_prefix(rank: int, method: str, names: list[str], checks: Checks = CHECKS) -> Any:

@@ -9,6 +9,7 @@ import pytest
 from packaging.version import Version
 
 from benchmarks.common import launchers
+from consensus_opt.checkpoint import members
 from tests.prefix import RUN
 from tests.prefix.test_launchers import lines_of, output_of
 from tests.support.launchers import launch_loosely
@@ -31,7 +32,7 @@ def run(name: str, folder: Path, options: str = "", ranks: int = 2) -> Lines:
 def with_method(name: str, folder: Path) -> Lines:
     records = bytes(folder / f"{name}.jsonl").hex()
     options = f"{AUTO},method={name.encode().hex()},total-steps=12,records={records}"
-    return run(name, folder, options)
+    return run(name, folder, f"{options},keep-workers={bytes(folder / f'{name} workers').hex()}")
 
 
 def steps_in(file: Path) -> list[int]:
@@ -100,6 +101,17 @@ def test_dppf_continues_the_clock_of_either_kind_of_checkpoint(folder: Path, dpp
     for suffix in "", "_1", "_2", "_3", "_4", "_5":
         assert steps_in(folder / f"dppf{suffix}.jsonl") == [8, 12]
     assert links_in(folder / "dppf" / "2" / "last") == [1, 1]
+
+
+def test_dppf_keeps_whole_workers_at_each_stage_and_records_its_loss(
+    folder: Path, dppf: Lines
+) -> None:
+    for suffix in "", "_2", "_4":
+        one, other = (each["1.weight"] for each in members(folder / f"dppf workers{suffix}"))
+        assert one.shape == other.shape == (33, 8)
+        assert (one != other).any()
+        last = (folder / f"dppf{suffix}.jsonl").read_text().splitlines()[-1]
+        assert json.loads(last)["loss"] > 0
 
 
 def test_a_block_keeps_its_method_and_gets_the_other_flags(folder: Path, dppf: Lines) -> None:

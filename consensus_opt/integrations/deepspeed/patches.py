@@ -100,10 +100,11 @@ def count_steps(engine: Any, consensus: EngineOptimizer) -> None:
 
 
 def report_losses(engine: Any, consensus: EngineOptimizer) -> None:
-    """Pass the loss of ``engine.backward`` to a method that weighs workers by their loss."""
+    """Pass the loss of ``engine.backward`` to a method that weighs workers by it, or pushes."""
 
     def reporting(backward: Any, loss: Tensor, *args: Any, **kwargs: Any) -> Any:
-        if consensus.method.weighs_by == "loss" and consensus.backward_losses is not None:
+        is_wanted = consensus.method.weighs_by == "loss" or consensus.method.pushes
+        if is_wanted and consensus.backward_losses is not None:
             consensus.backward_losses.append(loss.detach())
         return backward(loss, *args, **kwargs)
 

@@ -26,6 +26,7 @@ from consensus_opt.prefix.guarantees.common_model import CommonModel
 from consensus_opt.prefix.guarantees.passes import Passes, unwrapped
 from consensus_opt.prefix.guarantees.touches import Watch
 from consensus_opt.prefix.guarantees.writes import Call
+from consensus_opt.prefix.losses import ScriptLosses
 
 
 class ScriptHooks:
@@ -49,6 +50,7 @@ class ScriptHooks:
         self.other_modules: Any = WeakIdKeyDictionary()
         self.has_shown_nan = False
         self.passes = Passes()
+        self.losses = ScriptLosses()
         self.collectives = ScriptCollectives()
         self._calls = OutermostCalls(self._begin_pass, self._end_pass)
         self._watch = Watch(self._use)
@@ -219,6 +221,7 @@ class ScriptHooks:
         """Surround an outermost backward pass, with the averaging that its engine does in it."""
         if is_dynamo_compiling() or self._is_in_backward or not self._calls.is_own_thread:
             return original(*args, **kwargs)
+        self.losses.note(args[0] if args else None)
         self._before_backward()
         try:
             result = original(*args, **kwargs)

@@ -15,6 +15,7 @@ from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.monitoring import data_skew, gradient_sample, unaveraged
 from consensus_opt.rounds.monitoring.job import one_worker_warning
+from consensus_opt.rounds.monitoring.losses import MeanLoss
 from consensus_opt.rounds.monitoring.own_saves import OwnSaves
 from consensus_opt.rounds.monitoring.risks import Risk, ends, may_fall_back
 from consensus_opt.rounds.monitoring.run_log import RunLog
@@ -37,6 +38,7 @@ class Monitor:
 
     Attributes:
         log: Sums the records up, and prints the summary when the optimizer is freed or Python ends.
+        losses: The training losses for the next record.
         expected_steps: The length of training according to a scheduler; see ``expect_steps``.
         waited: Seconds that the current round has blocked in the foreground.
         reading: What the latest streamed round has measured.
@@ -44,6 +46,7 @@ class Monitor:
         began: The host's time before the first forward pass.
         data_skew: What the latest streamed rounds show of the workers' data.
         risk: The worst reason to fall back on identical workers that a round has told all ranks.
+        excuses_next_step: Whether that step may be the same on all workers without a warning.
         checks_unaveraged: Whether it looks for tensors that change and are in no round.
     """
 
@@ -51,6 +54,7 @@ class Monitor:
         self.sinks: Sequence[Sink] = ()
         self.log = RunLog()
         self.saves = OwnSaves(self.log)
+        self.losses = MeanLoss()
         self.waited = 0.0
         self.expected_steps: int | None = None
         self.reading: Reading | None = None
@@ -58,6 +62,7 @@ class Monitor:
         self.began = time.perf_counter()
         self.data_skew = data_skew.DataSkew()
         self.risk = Risk.NONE
+        self.excuses_next_step = False
         self.checks_unaveraged = True
         self._norms: Named = {}
         self._first: RoundRecord | None = None  # the exchanges so far of a round that repeats them
@@ -96,9 +101,10 @@ class Monitor:
 
     def publish(self, record: RoundRecord, context: Context, x: Buckets) -> None:
         """Count a record of the parameters x, and pass it on as the log has completed it."""
+        in_script = (record.idle_seconds or 0.0) + context.timer.take_script_seconds()
         idle_seconds = context.timer.take_idle_seconds(x.device, record.wait_seconds)
         record = self.log.add(
-            record,
+            replace(record, idle_seconds=in_script, loss=self.losses.take()),
             context.job,
             idle_seconds,
             dense_bytes=context.gradient_bytes(x),
@@ -110,6 +116,9 @@ class Monitor:
 
     def after_update(self, context: Context, state: State) -> None:
         """Sample the gradients in every few steps: only now has an inner Horovod averaged them."""
+        if self.excuses_next_step and context.diagnostics.watched is not None:
+            context.diagnostics.watch(context.participants(state.moved).x.rows)
+        self.excuses_next_step = False
         has_peers = context.transport.size > 1 and not context.transport.batch
         earlier_steps = state.clock - context.method.mix_first  # mix_first has counted this step
         if earlier_steps % gradient_sample.INTERVAL == 0 and has_peers:

@@ -1,25 +1,32 @@
 """The start line, the choices and the summary that rank 0 logs; they need no communication.
 
-The log takes plain values, so that it serves a DDP hook as well as an optimizer.
+The log takes plain values, so that it serves a DDP hook as well as an optimizer. Each optimizer has
+one. Those that train side by side share a summary, and under the prefix so do those in a row.
 """
 
 import logging
+import math
+import os
 import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import cache
+from multiprocessing.util import Finalize
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
 from torch import Tensor
 
+from consensus_opt.advice import UNDER_PREFIX
 from consensus_opt.backends import traffic
 from consensus_opt.log import LOG
 from consensus_opt.methods import Method
 from consensus_opt.rounds.monitoring import gradient_sample, summary
 from consensus_opt.rounds.monitoring.job import JobDescription
+from consensus_opt.rounds.monitoring.script_traffic import ScriptTraffic
 from consensus_opt.rounds.monitoring.stragglers import Stragglers
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord
 from consensus_opt.rounds.monitoring.wording import announced, named, start_line
@@ -49,12 +56,84 @@ class Difference(NamedTuple):
 
 
 _LOGS: WeakSet[RunLog] = WeakSet()
+_UNSUMMARIZED: dict[RunLog, None] = {}
+"""The logs with steps that no summary has covered yet, as a set that keeps its order."""
 
 
 def latest_logs(count: int) -> list[RunLog]:
     """Return the logs that have taken the latest steps, in the order in which they began."""
     by_last_step = sorted(_LOGS, key=lambda log: log._last_step, reverse=True)
     return sorted(by_last_step[:count], key=lambda log: log._began)
+
+
+def begin_training() -> None:
+    """Give the optimizers from now on a summary of their own: a framework begins a new training."""
+    RunLog._present_training += 1
+    _summarize_ended()
+
+
+def summarize_all() -> None:
+    """Print the summaries that are still due."""
+    for logs in _by_summary():
+        _summarize(logs)
+
+
+@cache
+def _summarize_at_exit(process: int) -> None:
+    """A process that multiprocessing has forked has none of its parent's finalizers."""
+    Finalize(None, summarize_all, exitpriority=1)
+
+
+def _summarize_ended() -> None:
+    """Print the summaries to which no optimizer can add any more."""
+    for logs in _by_summary():
+        if all(each._has_ended and each._training != RunLog._present_training for each in logs):
+            _summarize(logs)
+
+
+def _by_summary() -> list[list[RunLog]]:
+    """Group the logs that share a summary. Each simulation has its own."""
+    waiting = list(_UNSUMMARIZED)
+    groups = [[each] for each in waiting if each._job.rank is None]
+    of_trainings: dict[int | None, list[RunLog]] = {}
+    for each in waiting:
+        if each._job.rank is not None:
+            of_trainings.setdefault(each._training, []).append(each)
+    return [*groups, *_side_by_side(of_trainings.pop(None, [])), *of_trainings.values()]
+
+
+def _side_by_side(logs: Iterable[RunLog]) -> list[list[RunLog]]:
+    """Group the logs whose steps overlap in time, in the order in which they began."""
+    groups: list[list[RunLog]] = []
+    ended = -math.inf
+    for each in sorted(logs, key=lambda log: log._began):
+        if each._began > ended:
+            groups.append([])
+        groups[-1].append(each)
+        ended = max(ended, each._last_step)
+    return groups
+
+
+def _summarize(logs: list[RunLog]) -> None:
+    """Print the final summary of these logs; warn if there was no round or no mean model."""
+    logs = [each for each in logs if each in _UNSUMMARIZED]  # a garbage collection may interrupt
+    if not logs:
+        return
+    for each in logs:
+        _UNSUMMARIZED.pop(each, None)
+        each._read_checks()
+    last = logs[-1]
+    last._print(logging.INFO, _summary_of(logs, "ended"))
+    if hasattr(sys, "last_value") and not hasattr(sys, "ps1"):  # the script has crashed
+        return
+    warnings = [*each._final_warnings() for each in logs if each is last or not each.is_muted]
+    for text in dict.fromkeys(warnings):
+        last._print(logging.WARNING, text)
+
+
+def _summary_of(logs: list[RunLog], verb: str) -> str:
+    stages = [[each._totals() for each in stage] for stage in _side_by_side(logs)]
+    return "\nconsensus_opt: ".join(summary.lines(stages, verb))
 
 
 class RunLog:
@@ -64,12 +143,13 @@ class RunLog:
     comparison of identical workers that is in flight, so that the summary can still report it.
     ``missing_mean`` returns the final warning if the script has not got the mean model.
     ``consensus-opt run`` sets it, because its user cannot follow the usual advice.
-    It also sets ``is_muted``, which holds back the start line and the summary, and ``saved_model``,
-    which returns the summary's sentence on that model.
+    It also sets ``is_muted``, which holds back the start line, and ``saved_model``, which returns
+    the summary's sentence on that model.
     """
 
     _mean_formed_at = 0.0
     """All optimizers share this time, because a GAN's discriminator is never evaluated."""
+    _present_training = 0
 
     def __init__(self) -> None:
         # The job.
@@ -79,6 +159,8 @@ class RunLog:
         self._trainer = ""
         self._job = _NOT_STARTED
         self._is_resumed = False
+        self._training: int | None = None  # its number, under the prefix
+        self._has_ended = False
         # Changes of its method.
         self.methods: dict[str, int] = {}  # 1 for the present one, and 0 for earlier ones
         self.reason_for_change = ""  # if the next change is a fall back
@@ -89,9 +171,9 @@ class RunLog:
         self._steps = 0
         self._rounds = 0
         self._recorded_steps = 0
-        self._finished_at = 0
         self._last: RoundRecord | None = None
         self._measured: RoundRecord | None = None  # the last record with an estimated distance
+        self._controlled: RoundRecord | None = None  # the last one with a target too
         self._over_target: deque[float] = deque(maxlen=_JUDGED_ROUNDS)  # distance / target
         self._stragglers = Stragglers()
         self.unread_checks: set[Callable[[], Difference | None]] = set()
@@ -106,11 +188,14 @@ class RunLog:
         self._probe_bytes = 0  # the part of those that auto() has sent to measure the link
         self._ddp_bytes = 0
         self._ddp_step_bytes = 0
+        self._dense_bytes = 0
         self._sparse = 0  # of this process's sparse gradients
         self._sparse_as_dense = 0
         # Gradients that the script averages beside the rounds.
         self._are_averaged = False
-        self._gradient_bytes = 0
+        self._equal_bytes = 0  # DDP's bytes in the steps whose gradients may have been equal
+        self._script_traffic = ScriptTraffic()
+        self._script_bytes = 0  # the most that the script's own calls can have sent of DDP's bytes
         self._recorded_gradient_bytes = 0
         self._local_ddp_bytes = 0  # DDP's bytes in the steps whose gradients were seen to differ
         # Times.
@@ -119,6 +204,8 @@ class RunLog:
         self._last_step = 0.0
         self._recorded_at = 0.0
         self._waited = 0.0
+        self._waited_in_script = 0.0
+        self._waited_for_others = 0.0  # for other optimizers' messages, since the last record
         self._computed = 0.0
 
     def start(
@@ -143,6 +230,9 @@ class RunLog:
         self._started = time.time()
         self._recorded_at = self._began
         _LOGS.add(self)
+        if UNDER_PREFIX.is_set() and job.rank is not None:
+            self._training = self._present_training
+            _summarize_at_exit(os.getpid())
         self._is_resumed = is_resumed
         self._follow(job)
         self._trainer = trainer
@@ -170,9 +260,10 @@ class RunLog:
         self._is_resumed = True
         self._last = None
         self._measured = None
+        self._controlled = None
         self._over_target.clear()
         self._are_averaged = False
-        self._local_ddp_bytes = self._ddp_bytes - self._gradient_bytes
+        self._local_ddp_bytes = self._ddp_bytes - self._equal_bytes
         if job.method.auto is None or job.method.auto.decision is None:  # else it has its line
             because = self.reason_for_change and f", because {self.reason_for_change}"
             self.reason_for_change = ""
@@ -213,6 +304,7 @@ class RunLog:
         """Update the number of workers, and the bytes that DDP would send in a step."""
         n = job.workers
         self._job = job
+        self._dense_bytes = dense_bytes
         dense = dense_bytes - self._sparse_as_dense
         self._ddp_step_bytes = (n - 1) * (2 * dense + n * self._sparse) // (n * job.ranks_per_node)
 
@@ -230,10 +322,19 @@ class RunLog:
         self._clock = clock
         self._last_step = time.monotonic()
         self._ddp_bytes += self._ddp_step_bytes
+        if self._began:
+            _UNSUMMARIZED[self] = None
+        if self._job.rank is not None and not self._job.method.keeps_workers_identical:
+            self._script_bytes += int(min(self._ddp_step_bytes, self._script_traffic.take_bound()))
         if self._are_averaged:
-            self._gradient_bytes += self._ddp_step_bytes
+            self._equal_bytes += self._ddp_step_bytes
         self._link_bytes += self._final_bytes + self._take_traffic()
         self._final_bytes = 0
+
+    @property
+    def _gradient_bytes(self) -> int:
+        """The bytes with which the script has averaged gradients; equal batches take none."""
+        return min(self._equal_bytes, self._script_bytes)
 
     def _count_gradients(self, are_averaged: bool | None) -> int:
         """Return the bytes of averaged gradients since the last record, at DDP's size.
@@ -242,10 +343,10 @@ class RunLog:
         """
         self._are_averaged = bool(are_averaged)
         if are_averaged:
-            self._gradient_bytes = self._ddp_bytes - self._local_ddp_bytes
+            self._equal_bytes = self._ddp_bytes - self._local_ddp_bytes
         elif are_averaged is not None:
             unseen = (gradient_sample.INTERVAL + 1) * self._ddp_step_bytes
-            local = self._ddp_bytes - self._gradient_bytes - unseen
+            local = self._ddp_bytes - self._equal_bytes - unseen
             self._local_ddp_bytes = max(self._local_ddp_bytes, local)
         new = self._gradient_bytes - self._recorded_gradient_bytes
         self._recorded_gradient_bytes = self._gradient_bytes
@@ -263,9 +364,10 @@ class RunLog:
     ) -> RoundRecord:
         """Count a round, and return its record with the job's facts, the times and DDP's bytes.
 
-        ``dense_bytes`` is as for :meth:`start`. ``are_averaged`` tells whether the script was seen
-        to average its gradients itself, and is None if that is unknown. In a loop by time, nobody
-        waits for a slow worker.
+        ``idle_seconds`` are the waits for this optimizer's messages, and those of the record are
+        the waits in the script's own calls. ``dense_bytes`` is as for :meth:`start`.
+        ``are_averaged`` tells whether the workers' gradients were seen to be equal, and is None if
+        that is unknown. In a loop by time, nobody waits for a slow worker.
         """
         counted = self._ddp_step_bytes
         self._update_sizes(job, dense_bytes)
@@ -275,14 +377,16 @@ class RunLog:
             self._ddp_bytes += record.ddp_step_bytes - counted
         self._rounds += 1
         self.bytes_sent += record.bytes_sent
-        idle_seconds += record.idle_seconds or 0.0  # in the script's own calls
-        self._waited += idle_seconds
+        in_script = record.idle_seconds or 0.0
+        idle_seconds = self._count_waits(idle_seconds, in_script)
         self._last = record
         self._last_step = time.monotonic()
         if record.distance_source == "sketch":
             self._measured = record
         if record.distance is not None and record.target:
             self._over_target.append(record.distance / record.target)
+        if record.distance is not None and record.target is not None:
+            self._controlled = record
         record = replace(
             record,
             method=job.method.name,
@@ -293,6 +397,7 @@ class RunLog:
             ddp_step_bytes=self._ddp_step_bytes,
             seconds=self._last_step - self._recorded_at,
             idle_seconds=idle_seconds,
+            script_seconds=in_script,
             time=self._started + (self._last_step - self._began),  # it never runs backward
             started=self._started,
             gradient_bytes=self._count_gradients(are_averaged),
@@ -302,6 +407,22 @@ class RunLog:
         self._note_times(record, is_by_time)
         self._recorded_at = self._last_step
         return record
+
+    def _count_waits(self, for_messages: float, in_script: float) -> float:
+        """Return all waiting of this process since the last record, also for other optimizers."""
+        for other in list(_UNSUMMARIZED) if self._job.rank is not None else ():
+            if other is not self and other._job.rank is not None:
+                other._waited_for_others += for_messages
+        waited = for_messages + in_script + self._waited_for_others
+        self._waited_for_others = 0.0
+        self._waited += waited
+        self._waited_in_script += in_script
+        return waited
+
+    def _share_of_time(self, seconds: float) -> float:
+        """Divide by the time that the records cover, as ``consensus-opt report`` does."""
+        recorded = self._recorded_at - self._began
+        return min(1.0, seconds / recorded) if recorded > 0 else 0.0
 
     def _note_times(self, record: RoundRecord, is_by_time: bool) -> None:
         steps = self._steps - self._recorded_steps
@@ -318,20 +439,29 @@ class RunLog:
         job = self._job
         return 0 if job.rank is None else traffic.take(job.own_ranks, job.ranks_per_worker)
 
-    def figures(self) -> dict[str, float]:
-        """Return what ``ConsensusOptimizer.summary`` describes."""
-        seconds = self._last_step - self._began
+    def _sent(self) -> summary.Sent:
         if latest_logs(1) == [self]:
             self._final_bytes += self._take_traffic()
-        # No backend sees the replays of a CUDA graph, or a transport of the user's own.
-        payload = (self.bytes_sent + self._gradient_bytes) * self._job.ranks_per_worker
+        ranks = self._job.ranks_per_worker
+        return summary.Sent(
+            seen=self._link_bytes + self._final_bytes,
+            known=(self.bytes_sent + self._gradient_bytes) * ranks + self._probe_bytes,
+            presumed=self._gradient_bytes * ranks if ScriptTraffic.counted is None else 0,
+            of_probes=self._probe_bytes,
+            after_last_step=self._final_bytes,
+            fetched=self.fetched_bytes,
+            by_ddp=self._ddp_bytes * ranks,
+        )
+
+    def figures(self) -> dict[str, float]:
+        """Return what ``ConsensusOptimizer.summary`` describes."""
         found: dict[str, float | None] = {
             "rounds": self._rounds,
             "bytes_sent": self.bytes_sent + self._gradient_bytes,
-            "link_bytes": max(payload + self._probe_bytes, self._link_bytes + self._final_bytes),
+            "link_bytes": self._sent().total,
             "gradient_bytes": self._gradient_bytes or None,
             "ddp_bytes": self._ddp_bytes,
-            "wait_share": min(1.0, self._waited / seconds) if seconds > 0 else 0.0,
+            "wait_share": self._share_of_time(self._waited),
         }
         if self._measured is not None:
             found |= {"distance": self._measured.distance, "target": self._measured.target}
@@ -360,48 +490,58 @@ class RunLog:
     def note_mean_model(self) -> None:
         """Remember an evaluation, and log the summary so far."""
         RunLog._mean_formed_at = time.monotonic()
-        if self._steps:
-            self._print_summary(logging.DEBUG, "is")
+        if self._steps and LOG.isEnabledFor(logging.DEBUG):
+            self._print(logging.DEBUG, _summary_of(self._with_companions(), "is"))
 
-    def finish(self) -> None:
-        """Print the final summary; warn if there was no round or no mean model."""
+    def _with_companions(self) -> list[RunLog]:
+        """Return the logs of the summary that covers this one."""
+        return next((logs for logs in _by_summary() if self in logs), [self])
+
+    def _read_checks(self) -> None:
         for check in list(self.unread_checks):
             self.read_check(check)
-        if self._steps == self._finished_at or self.is_muted:
-            return
-        self._finished_at = self._steps
-        self._print_summary(logging.INFO, "ended")
-        has_crashed = hasattr(sys, "last_value") and not hasattr(sys, "ps1")
-        if self._job.workers > 1 and not has_crashed:
-            self._warn_at_end()
 
-    def _print_summary(self, level: int, verb: str) -> None:
-        figures = self.figures()
+    def finish(self) -> None:
+        """Take note that no step follows, and print the summary unless others may add to it."""
+        self._read_checks()
+        self._has_ended = True
+        _summarize_ended()
+
+    def summarize(self) -> None:
+        """Print the final summary now, unless no step has come since the last one."""
+        self._read_checks()
+        _summarize(self._with_companions())
+
+    def _totals(self) -> summary.Totals:
         method = self._job.method
+        measured = summary.measurement(self.figures())
+        limit = None
+        if (controlled := self._controlled) is not None:
+            limit = controlled.limit
+            if self._measured is not None and self._measured.target is None:
+                figures = controlled.step, controlled.distance or 0.0, controlled.target or 0.0
+                measured += f" {summary.end_of_control(*figures)}"
         is_auto = method.auto is not None
-        ddp_bytes = self._ddp_bytes * self._job.ranks_per_worker
-        seconds = self._last_step - self._began
-        of_ddp = ""
-        if bandwidth := self.bandwidth or (self._last and self._last.bandwidth):
-            computed = min(self._computed, seconds)
-            of_ddp = summary.time_of_ddp(self._steps, computed, ddp_bytes, bandwidth)
-            seconds += self._final_bytes / bandwidth
-        waited = figures["wait_share"]
-        sent = summary.link(figures["link_bytes"], self._probe_bytes, ddp_bytes, self.fetched_bytes)
-        lines = [
-            f"Training with {self._trainer} {verb} at step {self._clock}. Its method was "
-            f"{announced(method)}. {summary.measurement(figures)}",
-            f"Time: {summary.time_taken(self._steps, seconds, waited)} {of_ddp}",
-            f"Link: {sent}",
-            f"Model: {self._name_model()}",
-        ]
-        advice = summary.advice_on_time(seconds, waited, self._stragglers.cost, is_auto)
-        if not is_auto:  # accuracy matters more than time
-            limit = None if self._measured is None else self._measured.limit
-            advice = summary.advice_on_distance(self._over_target, limit) or advice
-        if advice:
-            lines.append(f"Advice: {advice}")
-        self._print(level, "\nconsensus_opt: ".join(map(str.strip, lines)))
+        return summary.Totals(
+            trainer=self._trainer,
+            dense_bytes=self._dense_bytes,
+            method=announced(method),
+            is_auto=is_auto,
+            measured=measured,
+            advice="" if is_auto else summary.advice_on_distance(self._over_target, limit),
+            model=self._name_model(),
+            have_differed=self._difference is not None,
+            clock=self._clock,
+            steps=self._steps,
+            began=self._began,
+            ended=self._last_step,
+            computed=self._computed + (self._last_step - self._recorded_at),
+            wait_share=self._share_of_time(self._waited),
+            script_share=self._share_of_time(self._waited_in_script),
+            straggling=self._stragglers.cost,
+            bandwidth=self.bandwidth or (self._last.bandwidth if self._last else None),
+            sent=self._sent(),
+        )
 
     def _name_model(self) -> str:
         if self._difference is not None:
@@ -414,20 +554,20 @@ class RunLog:
             return "The workers' mean was formed; what was saved without it is one worker's model."
         return "The workers' models differ, and what was saved is one of them."
 
-    def _warn_at_end(self) -> None:
+    def _final_warnings(self) -> Iterator[str]:
+        if self._job.workers == 1:
+            return
         if self._last is None and not self._is_resumed:
-            self._print(
-                logging.WARNING,
+            yield (
                 f"no round came in {self._steps} steps, so each worker trained alone; choose a "
-                "shorter period",
+                "shorter period"
             )
         if self.missing_mean is not None:
-            self._print(logging.WARNING, self.missing_mean())
+            yield self.missing_mean()
         elif not (self.has_formed_mean or self.are_workers_equal):
-            self._print(
-                logging.WARNING,
+            yield (
                 "the mean model was never formed, so what this run evaluated or saved is one "
-                f"worker's model; {ADVICE}",
+                f"worker's model; {ADVICE}"
             )
 
     def _print(self, level: int, text: str) -> None:

@@ -30,7 +30,7 @@ class RoundRecord:
             all-reduce 0 or DPPF's radius. Streaming methods measure it where the latest gradients
             were computed.
         distance_source: "exact", or "sketch" for an estimate within 3 %, or 10 % under streaming.
-        target: The control's upper bound for the distance.
+        target: The control's upper bound for the distance; None outside of the controlled phase.
         radius: This worker's distance from the average before a push.
         pull: alpha of this round.
         push: lambda of this round.
@@ -51,8 +51,8 @@ class RoundRecord:
         limit: The argument that kept control from sending more, such as "max_exchanges=4".
         ddp_step_bytes: What this process would send to other workers in each step under DDP.
         seconds: Time since the last record; for the first one, since ``started``.
-        idle_seconds: The part of it lost to waiting. On a GPU it is the time for which the device
-            stood still, which is known a round later.
+        idle_seconds: The part of it lost to waiting, also for other optimizers. On a GPU it is the
+            time for which the device stood still, which is known a round later.
         time: When the round ended, in seconds since 1970.
         started: When this optimizer began its first step; it tells the starts of a run apart.
         bits: The bits that the round sent per parameter, on average.
@@ -63,6 +63,10 @@ class RoundRecord:
         bandwidth: The bytes per second of a worker, from which that budget follows.
         round_trip: The seconds that a header takes, from which it follows too.
         decision: In the first record after a decision of ``auto()``, its line with all figures.
+        script_seconds: The part of ``idle_seconds`` in the script's own collective calls, which
+            only the prefix and our classes for frameworks time.
+        loss: Under a method that pushes, this worker's mean training loss since the last record;
+            on a GPU, a round later. It needs the prefix, DeepSpeed, a closure or ``report_loss``.
     """
 
     step: int
@@ -102,6 +106,8 @@ class RoundRecord:
     bandwidth: float | None = None
     round_trip: float | None = None
     decision: str | None = None
+    script_seconds: float | None = field(default=None, compare=False)
+    loss: float | None = field(default=None, compare=False)
 
 
 Sink = Callable[[RoundRecord], Any]

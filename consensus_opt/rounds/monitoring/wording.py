@@ -9,6 +9,10 @@ from consensus_opt.methods.description.calls import as_call
 from consensus_opt.rounds.monitoring.job import JobDescription
 
 LINK_REMEDY = "longer steps hide more, as with larger batches or gradient accumulation"
+SCRIPT_REMEDY = (
+    "The script's own collective calls hold the job up, as an all-reduce of its loss in every step "
+    "does: each waits for all ranks, and behind the messages in flight. Make them less often."
+)
 
 
 def is_link(limit: str | None) -> bool:
@@ -38,6 +42,11 @@ def start_line(job: JobDescription) -> str:
 def counted(number: float, noun: str) -> str:
     """Return "1 round" or "1,200 rounds"."""
     return f"{number:,.0f} {noun}{'s' * bool(number != 1)}"
+
+
+def percent(share: float) -> str:
+    """Return a share with the digits that its size needs: "45%", "3.2%", "0.94%"."""
+    return f"{share:,.0%}" if share >= 0.1 else f"{100 * round(share, 5):.2g}%"
 
 
 def size_of(number: float) -> str:

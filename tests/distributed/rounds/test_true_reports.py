@@ -92,6 +92,19 @@ def test_gradients_that_are_still_averaged_count_as_sent(tmp_path: Path) -> None
             assert float(text.split("%")[0].rpartition(" ")[2]) >= 100, text
 
 
+def read_the_same_batches(rank: int) -> dict[str, float]:
+    model = mlp()
+    optimizer = ConsensusOptimizer(torch.optim.SGD(model.parameters()), local_sgd(4), model=model)
+    with pytest.warns(UserWarning, match="read the same batches"):
+        train(model, optimizer, range(40), rank=0)
+    return optimizer.summary() | {"rounds' bytes": optimizer.bytes_sent}
+
+
+def test_gradients_that_are_equal_without_any_call_do_not_count_as_sent() -> None:
+    for found in run_ranks(2, read_the_same_batches):
+        assert found["bytes_sent"] == found["rounds' bytes"]
+
+
 def with_statistics() -> nn.Module:
     torch.manual_seed(0)
     return nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Linear(8, 3))

@@ -100,7 +100,10 @@ def test_the_summary_has_distance_target_and_push_of_the_records(
         consensus_control("ring", 0.5), 20, total_steps=20, telemetry=records.append
     )
     optimizer.log_summary()
-    assert f"distance was {records[9].distance:.3g}, and its target 0.5." in caplog.text
+    assert (
+        f"The consensus distance was {records[19].distance:.3g}. At step 10, the last under "
+        f"control, the distance was {records[9].distance:.3g}, and its target 0.5."
+    ) in caplog.text
     optimizer = trained(dppf(alpha=0.1, lam=0.5), 20, total_steps=20, telemetry=records.append)
     optimizer.log_summary()
     assert f"radius was {records[-1].radius:.3g}, and its target 5." in caplog.text

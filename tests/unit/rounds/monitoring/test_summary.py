@@ -31,6 +31,7 @@ def test_only_long_waits_or_a_distance_far_above_its_target_get_advice() -> None
     assert "auto() fits the method" in advice(40.0, 0.5)
     assert "larger batches" in advice(40.0, 0.5, is_auto=True)
     assert "slow machine, which has cost up to 20 s" in advice(40.0, 0.5, straggling=20.0)
+    assert "script's own collective calls" in advice(40.0, 0.5, script_share=0.4)
     assert summary.advice_on_distance([2.4], "max_bytes=9") == ""
     assert "limit max_bytes=9" in summary.advice_on_distance([3.0], "max_bytes=9")
 

@@ -1,0 +1,42 @@
+"""Gives the losses that an unedited script differentiates to the records of a method that pushes.
+
+The report tells from them whether the model underfits.
+"""
+
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.amp.grad_scaler import GradScaler
+
+from consensus_opt.patching import instances
+
+
+class ScriptLosses:
+    """Keeps the loss of the latest backward pass for the optimizer that steps next."""
+
+    def __init__(self) -> None:
+        self._scalers: list[GradScaler] | None = None  # None while no records want the losses
+        self._latest: Tensor | None = None
+
+    def follow(self, optimizer: Any) -> None:
+        """Give this ConsensusOptimizer a loss before each step, if its records need one."""
+        if optimizer.method.pushes and optimizer.workers.monitor.sinks:
+            self._scalers = [each for each in instances(GradScaler) if each.is_enabled()]
+            optimizer.register_step_pre_hook(self._before_step)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def note(self, differentiated: object) -> None:
+        """Take note of the first argument of a backward pass, and undo its loss scale."""
+        if self._scalers is None or not isinstance(differentiated, Tensor):
+            return
+        scales = [each._scale for each in self._scalers if each._scale is not None]
+        if differentiated.numel() != 1 or len(scales) > 1:  # it is no loss, or its scale is unknown
+            return
+        loss = differentiated.detach()
+        self._latest = loss / scales[0].to(loss.device) if scales else loss
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _before_step(self, optimizer: Any, *_: Any) -> None:
+        optimizer.workers.monitor.losses.add(self._latest)
+        self._latest = None
