@@ -1,7 +1,8 @@
 """Finds the files that ``JsonLines`` wrote, and reads each into a table with a row for a record.
 
 A job may be killed in mid-line and then append again, so whatever is no record is skipped and
-counted. What a record lacks, and what is not finite, is NaN or an empty text.
+counted. What a record lacks, and what is not finite, is NaN or an empty text. The files may
+come from anybody, so their texts and names are made printable here.
 """
 
 import glob
@@ -16,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from consensus_opt.cli.report.words import listed
+from consensus_opt.cli.report.words import listed, printable
 from consensus_opt.migrations.records import upgrade
 from consensus_opt.rounds.monitoring.wording import counted
 
@@ -31,7 +32,7 @@ _NUMBERS = (
     *("distance", "target", "radius", "pull", "push", "share"),
     *("fastest_step", "slowest_step", "slowest_rank", "rank", "workers", "ranks_per_worker"),
     *("total_steps", "ddp_step_bytes", "seconds", "idle_seconds", "time", "started"),
-    *("gradient_bytes", "quantization_error"),
+    *("gradient_bytes", "quantization_error", "script_seconds", "loss"),
 )
 _TEXTS = "method", "limit", "new_method", "decision"
 _COLUMNS = np.dtype([*((name, float) for name in _NUMBERS), *((name, object) for name in _TEXTS)])
@@ -58,12 +59,12 @@ def read_all(given: Sequence[str]) -> tuple[list[File], list[str]]:
         try:
             file = read(path)
         except (OSError, EOFError, zlib.error) as error:
-            unused.append(f"{path} ({error})")
+            unused.append(printable(f"{path} ({error})"))
             continue
         if len(file.table):
             files.append(file)
         else:
-            unused.append(f"{path} ({'something else' if file.skipped else 'empty'})")
+            unused.append(f"{file.name} ({'something else' if file.skipped else 'empty'})")
     if not files:
         raise ValueError(
             f"there is no record of a round in {listed(unused)}; report takes JSON lines with the "
@@ -99,7 +100,7 @@ def read(path: Path) -> File:
         table[name][np.isinf(table[name])] = np.nan
     table["bytes_sent"] += np.nan_to_num(table["gradient_bytes"])  # they crossed the link too
     upgrade(table)
-    return File(str(path), table, skipped)
+    return File(printable(str(path)), table, skipped)
 
 
 def _rows(lines: Iterable[bytes], skipped: list[int]) -> Iterator[tuple[Any, ...]]:
@@ -122,4 +123,4 @@ def _row(line: bytes) -> tuple[Any, ...] | None:
         return None
     if not is_record or not {*map(type, numbers)} <= {float, bool, type(None)}:
         return None
-    return *numbers, *(sys.intern(str(record.get(name) or "")) for name in _TEXTS)
+    return *numbers, *(sys.intern(printable(str(record.get(name) or ""))) for name in _TEXTS)

@@ -5,6 +5,7 @@ is made without pyplot, and needs no display.
 """
 
 from collections.abc import Callable
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
@@ -18,7 +19,9 @@ from consensus_opt.cli.report.files import Column, Table
 from consensus_opt.cli.report.run import Run, steps_of
 
 _OURS, _REFERENCE, _SLOW, _OTHERS = "#0072b2", "#333333", "#d55e00", "#b0b0b0"
+_CONTROL = "#009e73"
 _RANKS = _OURS, "#009e73", "#cc79a7", "#56b4e9", "#333333", "#999933"
+_DECADES = 5
 _POINTS, _FEWER_POINTS = 300, 60
 """Times and bytes jump from round to round, and get fewer points than the distance."""
 
@@ -90,11 +93,29 @@ def _distance(axes: Axes, run: Run) -> None:
     axes.set_title(
         "Distance from the mean" if name == "radius" else "Consensus distance", loc="left"
     )
+    _shade_phases(axes, run)
     positive = rounds[name][rounds[name] > 0]
-    if positive.max() > 100 * np.median(positive):  # a run that diverges
+    # Phases differ by orders of magnitude, as do the steps of a run that diverges.
+    if run.phases or positive.max() > 100 * np.median(positive):
         axes.set_yscale("log")
+        if run.phases:  # some exchanges give the exact mean, and leave only rounding error
+            top = axes.dataLim.y1
+            axes.set_ylim(max(axes.get_ylim()[0], top / 10**_DECADES), 2 * top)
     else:
         _from_zero(axes)
+
+
+def _shade_phases(axes: Axes, run: Run) -> None:
+    """Shade each phase up to the first step of the next, and name each kind once."""
+    phases = run.phases
+    edges = [*(each.rounds["step"][0] for each in phases), run.rounds["step"][-1]]
+    labels = set()
+    for phase, (start, end) in zip(phases, pairwise(edges), strict=True):
+        label = "with control" if phase.is_controlled else "without control"
+        color = _CONTROL if phase.is_controlled else _OTHERS
+        shown = None if label in labels else label
+        axes.axvspan(start, end, color=color, alpha=0.15, lw=0, zorder=0, label=shown)
+        labels.add(label)
 
 
 def _bytes(axes: Axes, run: Run) -> None:

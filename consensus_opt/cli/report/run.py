@@ -23,6 +23,13 @@ _CLOCK_SKEW = 60.0
 """Seconds by which the clocks of two nodes may differ."""
 
 
+class Phase(NamedTuple):
+    """Consecutive rounds that all have a target for their distance, or all have none."""
+
+    rounds: Table
+    is_controlled: bool
+
+
 @dataclass(frozen=True)
 class Run:
     """The records of one training.
@@ -62,6 +69,18 @@ class Run:
         is_new = (marked["new_method"] != earlier) & (marked["round"] > self.rounds["round"][0])
         changes: Table = marked[is_new]
         return changes
+
+    @property
+    def phases(self) -> list[Phase]:
+        """The stretches of ``consensus_control`` with and without control, if it has both."""
+        rounds = self.rounds[self.rounds["method"] == "consensus_control"]
+        measured = rounds[np.isfinite(rounds["distance"])]
+        is_controlled = np.isfinite(measured["target"])
+        starts = np.flatnonzero(np.diff(is_controlled)) + 1
+        if not len(starts):
+            return []
+        parts = np.split(measured, starts)
+        return [Phase(part, bool(np.isfinite(part["target"][0]))) for part in parts]
 
     def since_last_change(self) -> Run:
         """Return the part of the run since its method or its number of workers last changed."""

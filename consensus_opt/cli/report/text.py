@@ -7,13 +7,15 @@ from textwrap import TextWrapper
 
 import numpy as np
 
-from consensus_opt.cli.report import waiting
+from consensus_opt.cli.report import fit, waiting
 from consensus_opt.cli.report.run import Run, steps_of
-from consensus_opt.cli.report.words import Finding, listed, percent
+from consensus_opt.cli.report.words import Finding, listed
 from consensus_opt.cli.units import scaled
-from consensus_opt.rounds.monitoring.summary import advice_on_distance, measurement
-from consensus_opt.rounds.monitoring.wording import counted
+from consensus_opt.rounds.monitoring.summary import advice_on_distance, end_of_control, measurement
+from consensus_opt.rounds.monitoring.wording import counted, percent
 
+_PHASES = 3
+"""A run has a phase before control, one with it, and one after it."""
 _INDENT = 11
 _WRAPPER = TextWrapper(
     88, subsequent_indent=" " * _INDENT, break_on_hyphens=False, break_long_words=False
@@ -34,7 +36,7 @@ def title(run: Run) -> str:
 def report(run: Run, notes: list[str]) -> str:
     """Return the whole text; ``notes`` are those about the files."""
     latest = run.since_last_change()
-    found = [_distance(latest), traffic(run), *waiting.findings(latest)]
+    found = [_distance(latest), traffic(run), *fit.findings(run), *waiting.findings(run)]
     advice = [each.advice for each in found if each.advice]
     decisions = [("Decision", str(line)) for line in run.rounds["decision"] if line]
     notes = [*_changes(run), *notes, *run.notes]
@@ -74,24 +76,35 @@ def _changes(run: Run) -> Iterator[str]:
         each = [f"to {change['workers']:,.0f} at step {change['step']:,.0f}" for change in workers]
         yield f"The number of workers changed {listed(each)}. Each change renumbers the ranks."
     if len(methods) or len(workers):
-        yield "The bytes below are those of the whole run, and all else is since the last change."
+        yield "The distance and the straggler below are those since the last change."
 
 
 def _distance(run: Run) -> Finding:
     """Say what was measured last, and judge the distance as the log's summary does."""
     rounds = run.rounds
     figures = {}
-    for name in "distance", "target", "radius", "quantization_error":
+    for name in "distance", "radius", "quantization_error":
         if len(measured := rounds[rounds[name] > 0]):
             figures[name] = measured[name][-1]
+    if len(measured := rounds[rounds["distance"] > 0]) and measured["target"][-1] > 0:
+        figures["target"] = measured["target"][-1]
     last = rounds[-1]
     figures["target_radius"] = last["push"] / last["pull"] if last["pull"] > 0 else 0.0
     text = measurement(figures) or "These rounds measured no distance above 0."
+    for phase in run.phases[:_PHASES]:
+        steps = phase.rounds["step"]
+        kind = "With" if phase.is_controlled else "Without"
+        text += f" {kind} control, from step {steps[0]:,.0f} to {steps[-1]:,.0f}, its median was"
+        text += f" {np.median(phase.rounds['distance']):.3g}."
     controlled = rounds[(rounds["target"] > 0) & np.isfinite(rounds["distance"])]
     if not len(controlled):
         return Finding("Distance", text)
     ratios = controlled["distance"] / controlled["target"]
-    text += f" The median distance was {percent(np.median(ratios))} of the target."
+    if run.phases and not run.phases[-1].is_controlled:
+        end = controlled[-1]
+        text += f" {end_of_control(end['step'], end['distance'], end['target'])}"
+    subject = "Under control, the" if run.phases else "The"
+    text += f" {subject} median distance was {percent(np.median(ratios))} of the target."
     limit = mode([*filter(None, controlled["limit"])] or [""])
     advice = "" if run.is_auto else advice_on_distance(ratios.tolist(), limit)
     return Finding("Distance", text, advice)

@@ -1,6 +1,6 @@
-"""How long the ranks waited, and for what: a straggler, or the exchanges themselves.
+"""How long the ranks waited, and for what: a straggler, the script, or the exchanges.
 
-The two call for different changes. A straggler waits for nobody, so its waiting is that for the
+These call for different changes. A straggler waits for nobody, so its waiting is that for the
 exchanges; without its records, the difference of the step times is subtracted from another rank's.
 """
 
@@ -13,15 +13,17 @@ from numpy.typing import NDArray
 
 from consensus_opt.cli.report.files import Column, Table
 from consensus_opt.cli.report.run import Run, steps_of
-from consensus_opt.cli.report.words import Finding, percent
+from consensus_opt.cli.report.words import Finding
 from consensus_opt.cli.units import scaled
 from consensus_opt.rounds.monitoring.stragglers import Stragglers
-from consensus_opt.rounds.monitoring.wording import LINK_REMEDY
+from consensus_opt.rounds.monitoring.summary import time_in_script
+from consensus_opt.rounds.monitoring.wording import LINK_REMEDY, SCRIPT_REMEDY, percent
 
 _MUCH = 0.1
 """The share of the time from which waiting calls for a change."""
 _ENOUGH = 5
 """Fewer rounds call for no change."""
+_LOGGING_RANK = "rank 0"
 _AMONG_NEIGHBOURS = "gossip_sgd", "consensus_control"
 
 
@@ -44,33 +46,70 @@ def stragglers(run: Run) -> dict[int, str]:
 
 
 def findings(run: Run) -> list[Finding]:
-    """Return the waiting of the ranks, and their straggler."""
+    """Return the waiting of the ranks in the whole run, and their present straggler."""
     if run.is_simulated:
         return [Finding("Waiting", "Simulated workers do not wait for each other.")]
-    slow = stragglers(run)
-    shares = {label: _share(table) for label, table in run.ranks.items() if times(table)[1].any()}
-    if not shares:
+    latest = run.since_last_change()
+    slow = stragglers(latest)
+    timed = {label: table for label, table in run.ranks.items() if times(table)[1].any()}
+    if not timed:
         waited = scaled(run.rounds["wait_seconds"].sum(), "s")
         text = f"Waiting took {waited}. Older records have no wall time, so its share is unknown."
-        return [Finding("Waiting", text), _stragglers(run, slow)]
+        return [Finding("Waiting", text), _stragglers(latest, slow)]
+    first = next(iter(timed.values()))
+    sentences = _of_ranks(timed), _since_restart(run), time_in_script(_share_in_script(first))
+    text = " ".join(filter(None, sentences))
+    return [Finding("Waiting", text, _advice(run, first, slow)), _stragglers(latest, slow)]
+
+
+def _of_ranks(tables: dict[str, Table]) -> str:
+    """Give the extremes, and the share of rank 0, which is that of the log's summary."""
+    shares = {label: _share(table) for label, table in tables.items()}
     least, *others = sorted(shares, key=shares.__getitem__)
     text = f"Waiting took {percent(shares[least])} of the time on {least}"
     text += f", and up to {percent(shares[others[-1]])} on {others[-1]}." if others else "."
-    advice = ""
-    if (share := _for_exchanges(run, slow)) >= _MUCH and len(run.rounds) >= _ENOUGH:
-        remedy = "" if run.is_auto else "auto() fits the method to the link, and "
-        advice = f"Waiting for exchanges takes {percent(share)} of the time; {remedy}{LINK_REMEDY}."
-        if not _sees_all(run):
-            advice = (
-                "Record and give the files of all ranks. Gossip compares only neighbours, so these "
-                "files cannot tell a slow link from a straggler further away."
-            )
-    return [Finding("Waiting", text, advice), _stragglers(run, slow)]
+    if _LOGGING_RANK in others[:-1]:
+        text += f" On {_LOGGING_RANK}, which logs, it took {percent(shares[_LOGGING_RANK])}."
+    return text
+
+
+def _since_restart(run: Run) -> str:
+    """Give the share that the last log has, which knows nothing of earlier launches."""
+    table = run.ranks.get(_LOGGING_RANK)
+    if not run.resumes or table is None:
+        return ""
+    launch = table[table["started"] == table["started"][-1]]
+    if not times(launch)[1].any():
+        return ""
+    return f"Since the last restart, it took {percent(_share(launch))} on {_LOGGING_RANK}."
+
+
+def _advice(run: Run, first: Table, slow: Collection[int]) -> str:
+    """Advise on the waiting that no straggler explains, unless the last change has ended it."""
+    latest = run.since_last_change()
+    share = _for_exchanges(latest, slow)
+    if min(share, _for_exchanges(run, slow)) < _MUCH or len(run.rounds) < _ENOUGH:
+        return ""
+    if not _sees_all(latest):
+        return (
+            "Record and give the files of all ranks. Gossip compares only neighbours, so these "
+            "files cannot tell a slow link from a straggler further away."
+        )
+    if _share_in_script(first) > _share(first) / 2:
+        return SCRIPT_REMEDY
+    remedy = ("" if run.is_auto else "auto() fits the method to the link, and ") + LINK_REMEDY
+    if slow:
+        return f"Waiting for exchanges takes {percent(share)} of the time; {remedy}."
+    return f"The link holds the job up for {percent(_share(first))} of the time; {remedy}."
 
 
 def _share(table: Table) -> float:
     idle, seconds = times(table)
     return min(1.0, float(idle.sum() / seconds.sum())) if seconds.any() else math.inf
+
+
+def _share_in_script(table: Table) -> float:
+    return min(1.0, float(np.nansum(table["script_seconds"]) / times(table)[1].sum()))
 
 
 def _sees_all(run: Run) -> bool:

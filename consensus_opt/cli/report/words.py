@@ -1,4 +1,4 @@
-"""Numbers and lists as they stand in the report's sentences."""
+"""Texts and lists as they stand in the report's sentences."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -12,9 +12,11 @@ class Finding(NamedTuple):
     advice: str = ""
 
 
-def percent(share: float) -> str:
-    """Return a share with the digits that its size needs: "45%", "3.2%", "0.94%"."""
-    return f"{share:,.0%}" if share >= 0.1 else f"{100 * round(share, 5):.2g}%"
+def printable(text: str) -> str:
+    """Spell out the characters that could steer a terminal, as Python's literals do."""
+    if text.isprintable():
+        return text
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
 
 
 def listed(items: Sequence[str], most: int = 4) -> str:

@@ -115,3 +115,29 @@ def test_a_full_disk_keeps_the_earlier_picture(
     assert "File too large" in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == [earlier]
     assert earlier.read_text() == "earlier"
+
+
+def test_the_distance_is_drawn_through_all_phases_with_its_target() -> None:
+    records = simulated(co.consensus_control("ring", 0.1, (0.25, 0.5)), 20, total_steps=20)
+    axes = panels(write(Path("rounds.jsonl"), records))["Consensus"]
+    assert curves(axes)["distance"] == [record.distance for record in records]
+    assert [each == 0.1 for each in curves(axes)["target"]] == [5 < s <= 10 for s in range(1, 21)]
+    shaded = [(each.get_x(), each.get_x() + each.get_width()) for each in axes.patches]
+    assert shaded == [(1, 6), (6, 11), (11, 20)]
+    entries = [entry.get_text() for entry in axes.get_legend().get_texts()]
+    assert entries == ["distance", "target", "without control", "with control"]
+
+
+def test_no_text_of_a_record_or_a_file_steers_the_terminal(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    text = "a\x1b]0;title\x07\x9b2J\r\u202e\ud800"
+    first, *later = by_formula(range(1, 9), distance=9.0, target=1.0)
+    texts = dict.fromkeys(["method", "limit", "new_method", "decision"], text)
+    records = [first, *(replace(each, **texts) for each in later)]
+    write(Path("runs", "\x1b[2J.jsonl"), records)
+    Path("runs", "\x1b[1m.jsonl").touch()
+    assert main(["report", "runs"]) == 0
+    printed = capsys.readouterr().out
+    assert printed.replace("\n", "").isprintable()
+    assert printed.count(r"a\x1b]0;title\x07") >= 3

@@ -3,6 +3,7 @@
 import math
 from dataclasses import replace
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 import pytest
@@ -33,7 +34,7 @@ NOTHING, TWENTY = "Change: These figures suggest no change.", range(1, 21)
         (co.controlled_streaming(target=3), ["of the target"]),
         (co.consensus_control("ring", 0.1), ["and its target 0.1."]),
         (co.consensus_control("ring", math.inf), ["distance was"]),
-        (co.consensus_control("ring", during=(0.9, 1)), ["measured no distance"]),
+        (co.consensus_control("ring", during=(0.9, 1)), ["distance was"]),
         (co.dppf(2, lam=0.5), ["radius was", "and its target"]),
         (co.dppf(2, stream=True), ["radius was"]),
         (co.dppf(2, topology="ring"), ["radius was"]),
@@ -155,3 +156,47 @@ def test_older_records_name_a_straggler_and_a_limit(
 ) -> None:
     (path := tmp_path / "rounds.jsonl").write_text((SAMPLES / sample).read_text().replace(old, new))
     assert expected in said(path)
+
+
+def test_the_distance_after_control_is_not_compared_with_an_earlier_target(tmp_path: Path) -> None:
+    records = simulated(co.consensus_control("ring", 0.1), 20, total_steps=20)
+    text = said(write(tmp_path / "rounds.jsonl", records))
+    assert f"The consensus distance was {records[-1].distance:.3g}. With control" in text
+    later = median(each.distance for each in records[10:])
+    assert f"Without control, from step 11 to 20, its median was {later:.3g}." in text
+
+
+def test_the_waiting_is_that_of_the_whole_run_and_of_its_last_launch(tmp_path: Path) -> None:
+    first = by_formula(range(1, 11), idle=0.6)
+    resumed = by_formula(range(11, 21), started=2e9, idle=0.1, method="diloco")
+    text = said(write(tmp_path / "rounds.jsonl", first, resumed))
+    assert "Waiting took 47% of the time on rank 0." in text  # 7 of 15 s
+    assert "Since the last restart, it took 20% on rank 0." in text
+    assert "holds the job up for 47% of the time" in text
+
+
+def test_waiting_in_the_scripts_own_calls_is_not_blamed_on_the_link(tmp_path: Path) -> None:
+    text = said(two_ranks(tmp_path, (0.4, 0.4), script_seconds=0.32))
+    assert "The script's own collective calls waited for 40% of the time." in text
+    assert "Change: The script's own collective calls hold the job up" in text
+    assert "larger batches" not in text
+
+
+@pytest.mark.parametrize(
+    ("last_loss", "fields", "expected"),
+    [
+        (1.9, {}, "Change: DPPF pushes a model that seems to underfit"),
+        (0.2, {}, "began at 2.3, and was 0.2 at its lowest, or 8.7% of that."),
+        (1.9, {"total_steps": 800}, "only the records of a whole run show"),
+        (-1.0, {}, "a loss below 0 does not show"),
+        (None, {}, "call optimizer.report_loss(loss)"),
+        (1.9, {"push": 0.0}, "measured no distance above 0. Bytes:"),
+    ],
+)
+def test_a_push_gets_advice_only_if_the_loss_has_stayed_high(
+    last_loss: float | None, fields: dict[str, Any], expected: str, tmp_path: Path
+) -> None:
+    first, *later = by_formula(TWENTY, **{"push": 0.5, "loss": last_loss} | fields)
+    text = said(write(tmp_path / "0", [replace(first, loss=last_loss and 2.3), *later]))
+    assert expected in text
+    assert (NOTHING in text) == ("Change:" not in expected)
