@@ -51,7 +51,7 @@ from consensus_opt.transports import StackedTransport, Transport
 
 pickles.install()
 
-__version__ = "0.8.0"
+__version__ = "0.9.0.dev0"
 
 __all__ = [
     "AllReduce",

@@ -96,6 +96,7 @@ class Control:
         ranks: The present ones.
         obstacles: That of each matrix at the last decision, if it had one.
         distance: The root mean square of the consensus distances; None before any factors.
+        target: The same of the distances to hold; None also with a fixed share.
         is_limited: Whether the budget has lowered a rank in the last decision.
     """
 
@@ -105,20 +106,15 @@ class Control:
         self.ranks = [0] * len(shapes)
         self.obstacles: list[Obstacle | None] = [None] * len(shapes)
         self.distance: float | None = None
+        self.target: float | None = None
         self.is_limited = False
         # The lag at a rank of 1. Until it is measured, it follows from the shape.
         self._lags = [height * width / (height + width) / 4 for height, width in shapes]
 
-    @property
-    def target(self) -> float | None:
-        """The consensus distance to hold; None with a fixed share."""
-        return None if self._settings.share else TARGET * self._settings.tolerance
-
     def decide(self, readings: Sequence[Reading], budget: float) -> None:
         """Choose the next ranks. The matrices' message may take ``budget`` bytes."""
         measured = [each for each, rank in zip(readings, self.ranks, strict=True) if rank]
-        distances = [each.distance for each in measured if math.isfinite(each.distance)]
-        self.distance = math.sqrt(fmean(distances)) if distances else None
+        self._note_distance([each for each in measured if each.distance > 0 and each.lag > 0])
         self.obstacles = [each.obstacle for each in readings]
         wanted = {
             number: self._wanted(number, reading)
@@ -131,6 +127,15 @@ class Control:
             wanted = {number: 0.8 * min(rank, 4 * RANKS[-1]) for number, rank in wanted.items()}
             ranks = self._rounded(wanted)
         self.ranks = ranks
+
+    def _note_distance(self, readings: Sequence[Reading]) -> None:
+        self.distance = self.target = None
+        if not readings:
+            return
+        self.distance = math.sqrt(fmean(each.distance for each in readings))
+        if self._settings.share is None:
+            squares = (max(TARGET**2, MIN_LAG * each.distance / each.lag) for each in readings)
+            self.target = self._settings.tolerance * math.sqrt(fmean(squares))
 
     def _wanted(self, number: int, reading: Reading) -> float:
         """Return the rank that a matrix needs, before rounding."""

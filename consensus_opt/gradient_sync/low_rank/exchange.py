@@ -9,15 +9,15 @@ import math
 import sys
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from statistics import fmean
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from consensus_opt.gradient_sync.exchange import Exchange, Messages
 from consensus_opt.gradient_sync.layout import Gradient
-from consensus_opt.gradient_sync.low_rank.control import BITS, whole_bytes
+from consensus_opt.gradient_sync.low_rank.control import BITS, VALUE_BYTES, whole_bytes
 from consensus_opt.gradient_sync.low_rank.decisions import Decisions
 from consensus_opt.gradient_sync.low_rank.group import Group, Member
 from consensus_opt.gradient_sync.low_rank.messages import FactorMessages, Plan, ranks_of
@@ -40,6 +40,7 @@ class LowRankExchange(Exchange):
 
     def __init__(self, settings: LowRank) -> None:
         self._settings = settings
+        self._values_exchanged = self._values_sent = 0  # since the last record
         self._passes = Passes(self.look_ahead)
         super().__init__(BITS)
 
@@ -63,6 +64,12 @@ class LowRankExchange(Exchange):
         return list(self._groups)
 
     # ------------------------------------------------------------------ a bucket
+
+    def _count(self, bucket: Messages) -> None:
+        super()._count(bucket)
+        whole = bucket.bucket if isinstance(bucket, FactorMessages) else bucket.flat
+        self._values_exchanged += whole.numel()
+        self._values_sent += bucket.flat.numel()
 
     def _prepare(
         self, flat: Tensor, gradients: tuple[Gradient, ...], parameters: Sequence[Any]
@@ -242,16 +249,20 @@ class LowRankExchange(Exchange):
     # ------------------------------------------------------------------ records and checkpoints
 
     def figures(self) -> dict[str, Any]:
-        measured = [each.control for each in self._groups if each.control.distance is not None]
-        if not measured:
-            return {}
-        is_limited = any(each.is_limited for each in measured)
-        return {
-            "distance": float(np.sqrt(np.mean([(each.distance or 0) ** 2 for each in measured]))),
-            "distance_source": "sketch",
-            "target": measured[0].target,
-            "limit": f"max_bytes={self._settings.max_bytes!r}" if is_limited else None,
-        }
+        controls = [each.control for each in self._groups]
+        found: dict[str, Any] = {"quantization_error": None}
+        if self._values_exchanged:
+            found["bits"] = 8 * VALUE_BYTES * self._values_sent / self._values_exchanged
+        self._values_exchanged = self._values_sent = 0
+        distances = [each.distance for each in controls if each.distance is not None]
+        targets = [each.target for each in controls if each.target is not None]
+        if distances:
+            found |= {"distance": fmean(distances), "distance_source": "sketch"}
+        if targets:
+            found["target"] = fmean(targets)
+        if any(each.is_limited for each in controls):
+            found["limit"] = f"max_bytes={self._settings.max_bytes!r}"
+        return found
 
     def save(self) -> dict[str, Any] | None:
         saved = super().save()

@@ -434,7 +434,8 @@ def test_tolerance_share_and_max_bytes_set_the_bytes_and_records_have_the_distan
     default = found["default"]
     assert 0 < default.distance < 1.5 * default.target
     assert default.limit is None
-    assert found["strict"].target == default.target / 2
+    assert default.bits == pytest.approx(32 * default.bytes_sent / default.ddp_step_bytes, rel=0.1)
+    assert found["strict"].target == pytest.approx(default.target / 2, rel=0.2)
     assert found["strict"].bytes_sent > default.bytes_sent
     assert found["strict"].distance < default.distance
     assert found["share"].bytes_sent == pytest.approx(0.5 * 2 * WIDTH**2 / 8, rel=0.25)
