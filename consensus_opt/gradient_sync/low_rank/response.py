@@ -7,7 +7,7 @@ loss scale are part of the response. The move of the weights is fitted by least 
 
 The *reach* ``a + b`` is how far one unit of gradient moves a weight in the end. The divisor is 1,
 as under SGD, or the scale of the weight's row and column, as under Adam, whichever fits better. A
-third divisor, the usual size of each single gradient, would take too much memory for a whole matrix.
+third divisor, the usual size of each single gradient, would take too much memory to be used.
 It only tells whether the optimizer treats each weight by itself, which Muon does not.
 
 Tensors have the shape ``(workers, matrices, ...)``, and the host never reads one in a step.
