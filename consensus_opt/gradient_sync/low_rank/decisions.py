@@ -3,12 +3,14 @@
 import logging
 import math
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from consensus_opt.gradient_sync.checksums import HostCopy
+from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.low_rank.control import (
     FIRST_DECISION,
     Obstacle,
@@ -19,12 +21,23 @@ from consensus_opt.gradient_sync.low_rank.group import Group
 from consensus_opt.gradient_sync.low_rank.link import LinkBudget
 from consensus_opt.methods.low_rank import LowRank
 
-if TYPE_CHECKING:
-    from consensus_opt.gradient_sync.low_rank.exchange import LowRankExchange
-
 _HOST = torch.device("cpu")
 _TOO_FAR = 2.0
 """Under a budget, a distance of so many times the target gets a warning."""
+
+
+class Surroundings(NamedTuple):
+    """What a decision has to know beside its group.
+
+    Attributes:
+        age: The passes of the training so far, with those before a checkpoint.
+        other_bytes: What the gradients that belong to no group take in a pass's messages.
+        share: The group's part of the values of all groups, and so of the budget.
+    """
+
+    age: int
+    other_bytes: float
+    share: float
 
 
 class Decisions:
@@ -34,7 +47,7 @@ class Decisions:
         has_missed: Whether the last decision has found passes without offsets.
     """
 
-    def __init__(self, exchange: LowRankExchange, group: Group, settings: LowRank) -> None:
+    def __init__(self, exchange: Exchange, group: Group, settings: LowRank) -> None:
         self._exchange = exchange
         self._group = group
         self._settings = settings
@@ -47,23 +60,13 @@ class Decisions:
         self._has_warned = False
         self.has_missed = False
 
-    @property
-    def age(self) -> int:
-        """The passes of the training so far, with those before a checkpoint."""
-        return self._exchange.loaded_age + self._group.passes
-
-    @property
-    def is_due(self) -> bool:
-        """Whether the pass that has ended is to be measured."""
-        return self._group.passes == self._due
-
-    def after_pass(self) -> bool:
+    def after_pass(self, surroundings: Callable[[], Surroundings]) -> bool:
         """Measure or decide, if that is due, and tell whether it has decided; collective.
 
         On a GPU the decision comes a pass after its measures, so that the device never runs dry.
         """
         group = self._group
-        if self.is_due:
+        if group.passes == self._due:
             self._measures = HostCopy.start(group.take_measures())
             self._missed = group.missed / (group.passes - self._measured_at)
             group.missed = 0
@@ -76,17 +79,17 @@ class Decisions:
             return False
         if measures.event is not None:
             measures.event.synchronize()
-        self._decide(measures.values)
+        self._decide(measures.values, surroundings())
         return True
 
-    def _decide(self, measures: Tensor) -> None:
+    def _decide(self, measures: Tensor, surroundings: Surroundings) -> None:
         control = self._group.control
         *sampled, written = measures.unbind(1)
-        missed, age = (torch.full_like(written, each) for each in (self._missed, self.age))
+        missed, age = (torch.full_like(written, each) for each in (self._missed, surroundings.age))
         rows = self._of_all_ranks(torch.stack([*sampled, missed, written, age], -1))
         readings = [Reading(*map(_mean, each)) for each in rows.permute(1, 2, 0).tolist()]
         before = control.obstacles
-        control.decide(readings, self._budget())
+        control.decide(readings, self._budget(surroundings))
         self.has_missed = Obstacle.MISSED in control.obstacles
         if control.is_limited and (control.distance or 0) > _TOO_FAR * (control.target or math.inf):
             self._warn_of_limit()
@@ -123,7 +126,7 @@ class Decisions:
             self._exchange.start_gather(own, rows).wait()
         return rows
 
-    def _budget(self) -> float:
+    def _budget(self, surroundings: Surroundings) -> float:
         """Return the bytes that the matrices of this group may take in a message; collective."""
         exchange = self._exchange
         workers = exchange.place.workers
@@ -136,8 +139,7 @@ class Decisions:
             of_rank = self._link.hidden_bytes(workers, exchange.checker.timer.busy)
             payload = of_rank * exchange.place.ranks
         message = payload * workers / (2 * workers - 2)  # as in a ring all-reduce
-        sizes = {each: sum(member.size for member in each.members) for each in exchange.groups}
-        return (message - exchange.other_bytes) * sizes[self._group] / sum(sizes.values())
+        return (message - surroundings.other_bytes) * surroundings.share
 
 
 def _mean(values: list[float]) -> float:

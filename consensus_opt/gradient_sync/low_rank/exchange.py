@@ -9,6 +9,7 @@ import math
 import sys
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from statistics import fmean
 from typing import Any
 
@@ -18,7 +19,7 @@ from torch import Tensor
 from consensus_opt.gradient_sync.exchange import Exchange, Messages
 from consensus_opt.gradient_sync.layout import Gradient
 from consensus_opt.gradient_sync.low_rank.control import BITS, VALUE_BYTES, whole_bytes
-from consensus_opt.gradient_sync.low_rank.decisions import Decisions
+from consensus_opt.gradient_sync.low_rank.decisions import Decisions, Surroundings
 from consensus_opt.gradient_sync.low_rank.group import Group, Member
 from consensus_opt.gradient_sync.low_rank.messages import FactorMessages, Plan, ranks_of
 from consensus_opt.gradient_sync.low_rank.passes import Passes
@@ -31,12 +32,7 @@ from consensus_opt.transports.transport import Transport
 
 
 class LowRankExchange(Exchange):
-    """Averages buckets in factors, and gives the training passes their offsets.
-
-    Attributes:
-        other_bytes: What the gradients that are no matrices have taken in a pass's messages.
-        loaded_age: The passes before the checkpoint that has been loaded.
-    """
+    """Averages buckets in factors, and gives the training passes their offsets."""
 
     def __init__(self, settings: LowRank) -> None:
         self._settings = settings
@@ -53,7 +49,6 @@ class LowRankExchange(Exchange):
         self._exchanged: dict[str, Gradient] = {}  # the gradients of this pass
         self._members: dict[str, Member] = {}  # the matrices of this pass that have no plan
         self._shared: list[Offset] = []
-        self.other_bytes = 0.0
 
     def close(self) -> None:
         self._passes.remove()
@@ -182,9 +177,7 @@ class LowRankExchange(Exchange):
         for group, decisions in self._groups.items():
             if group.is_exchanged:
                 group.watch()
-                if decisions.is_due:
-                    self._count_other_bytes(exchanged.values())
-                if decisions.after_pass():
+                if decisions.after_pass(partial(self._surroundings, group, exchanged.values())):
                     self._follow(group, decisions)
                 group.prepare_next_pass()
         self._shared = self.storage.share(self._own_offsets)
@@ -195,10 +188,15 @@ class LowRankExchange(Exchange):
                 factored = [weights[number] for number in group.matrices]
                 yield from map(Offset, factored, group.offsets_like(weights), strict=True)
 
-    def _count_other_bytes(self, gradients: Iterable[Gradient]) -> None:
+    def _surroundings(self, group: Group, gradients: Iterable[Gradient]) -> Surroundings:
         grouped = {name for each in self._groups for name in each.numbers}
         others = (each for each in gradients if each.name not in grouped)
-        self.other_bytes = sum(whole_bytes(each.size, each.columns) for each in others)
+        sizes = {each: sum(member.size for member in each.members) for each in self._groups}
+        return Surroundings(
+            age=self._loaded_age + group.passes,
+            other_bytes=sum(whole_bytes(each.size, each.columns) for each in others),
+            share=sizes[group] / sum(sizes.values()),
+        )
 
     def _regroup(self, exchanged: Collection[str]) -> None:
         """Put new matrices into one group with the others of this pass, for each dtype and device.
@@ -269,14 +267,14 @@ class LowRankExchange(Exchange):
         if saved is None:
             return None
         held = self._loaded | {k: v for each in self._groups for k, v in each.residuals().items()}
-        age = max((each.age for each in self._groups.values()), default=self.loaded_age)
+        age = self._loaded_age + max((each.passes for each in self._groups), default=0)
         matrices = [[name, values.to("cpu", copy=True)] for name, values in held.items()]
         return saved | {"matrices": matrices, "age": age}
 
     def load(self, saved: dict[str, Any] | None) -> None:
         """Load the residuals. One whose matrix travels whole for now is kept until that changes."""
         super().load(saved)
-        self.loaded_age: int = (saved or {}).get("age", 0)
+        self._loaded_age: int = (saved or {}).get("age", 0)
         is_own = saved is not None and saved["of"] == self._key
         self._loaded: dict[str, Tensor] = dict((saved or {}).get("matrices", ()) if is_own else ())
         for group in self._groups:

@@ -74,6 +74,6 @@ def test_the_switch_is_read_from_json_and_leaves_the_repr_alone() -> None:
     off = quantized_gradients(check_identical=False)
     assert method_from_json({"method": "quantized_gradients", "check_identical": False}) == off
     assert pickle.loads(pickle.dumps(off)) == off != quantized_gradients()
-    assert repr(quantized_gradients()).endswith("gradient_bits=4)")
+    assert repr(off) == repr(quantized_gradients())
     with pytest.raises(TypeError, match="check_identical is 'no'; it must be True or False"):
         quantized_gradients(check_identical="no")

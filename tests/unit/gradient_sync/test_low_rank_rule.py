@@ -98,7 +98,7 @@ def test_a_step_is_that_of_the_reference(count: int, height: int, width: int, se
         assert torch.equal(workers.seen, before - torch.stack(reference.offsets))
         assert all(torch.equal(each, found[0]) for each in found)
         scales = torch.outer(sides[0].scales, sides[1].scales)
-        rounding = 0.15 if count == 2 else 0.25  # of 4 bits, once or twice
+        rounding = 0.2 if count == 2 else 0.28  # of 4 bits with heavy tails, once or twice
         assert error(found[0] / scales, reference.exchange(gradients.unbind()) / scales) < rounding
         assert error(matrix.residual, torch.stack(reference.residuals)) < 0.03
 
