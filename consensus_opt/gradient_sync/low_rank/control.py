@@ -26,8 +26,11 @@ MIN_RANK = 4
 """Fewer vectors miss directions of high curvature, and cost loss even at a small distance."""
 TARGET = 0.08
 """The consensus distance, before ``tolerance``."""
-MIN_LAG = 1.0
-"""However large the steps are, a gradient may wait so long, since momentum delays it by more."""
+FEW_WORKERS = 4
+"""However large the steps are, a gradient of up to so many workers may wait for one step.
+
+With more workers it may wait for proportionally less, because each one's gradient is noisier.
+"""
 MAX_LAG = 16.0
 """However small the steps are, no gradient waits longer, before ``tolerance``."""
 EARLY_LAG = 0.02
@@ -90,7 +93,7 @@ class Reading(NamedTuple):
 
 
 class Control:
-    """Chooses the ranks of matrices with these shapes.
+    """Chooses the ranks of matrices with these shapes, in a job of so many workers.
 
     Attributes:
         ranks: The present ones.
@@ -100,7 +103,8 @@ class Control:
         is_limited: Whether the budget has lowered a rank in the last decision.
     """
 
-    def __init__(self, settings: LowRank, shapes: Sequence[tuple[int, int]]) -> None:
+    def __init__(self, settings: LowRank, shapes: Sequence[tuple[int, int]], workers: int) -> None:
+        self._least_lag = min(1.0, FEW_WORKERS / workers)
         self._settings = settings
         self._shapes = shapes
         self.ranks = [0] * len(shapes)
@@ -134,7 +138,9 @@ class Control:
             return
         self.distance = math.sqrt(fmean(each.distance for each in readings))
         if self._settings.share is None:
-            squares = (max(TARGET**2, MIN_LAG * each.distance / each.lag) for each in readings)
+            squares = (
+                max(TARGET**2, self._least_lag * each.distance / each.lag) for each in readings
+            )
             self.target = self._settings.tolerance * math.sqrt(fmean(squares))
 
     def _wanted(self, number: int, reading: Reading) -> float:
@@ -149,7 +155,7 @@ class Control:
             self._lags[number] = (self._lags[number] + (reading.lag + 0.5) * rank) / 2
             per_lag = reading.distance / reading.lag
         limits = (
-            max(MIN_LAG, TARGET**2 / per_lag) if per_lag > 0 else math.inf,
+            max(self._least_lag, TARGET**2 / per_lag) if per_lag > 0 else math.inf,
             MAX_DRIFT / reading.steady if reading.steady > 0 else math.inf,
             1 + EARLY_LAG * reading.age,
             MAX_LAG,

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from consensus_opt.gradient_sync.exchange import Exchange, Messages
 from consensus_opt.gradient_sync.layout import Gradient
-from consensus_opt.gradient_sync.low_rank.control import BITS, VALUE_BYTES, whole_bytes
+from consensus_opt.gradient_sync.low_rank.control import BITS, VALUE_BYTES, Control, whole_bytes
 from consensus_opt.gradient_sync.low_rank.decisions import Decisions, Surroundings
 from consensus_opt.gradient_sync.low_rank.group import Group, Member
 from consensus_opt.gradient_sync.low_rank.messages import FactorMessages, Plan, ranks_of
@@ -217,7 +217,8 @@ class LowRankExchange(Exchange):
                 if (old.dtype, old.device) == kind:
                     named = {each.gradient.name: each for each in old.members} | named
             members = [named[name] for name in sorted(named)]
-            group = Group(members, *kind, math.prod(self.across.batch), self._settings)
+            control = Control(self._settings, [each.shape for each in members], self.place.workers)
+            group = Group(members, *kind, math.prod(self.across.batch), control)
             self._groups[group] = Decisions(self, group, self._settings)
             self._drop_plans(list(self._plans))
             self._find_modules(group)

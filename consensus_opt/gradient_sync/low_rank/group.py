@@ -21,7 +21,6 @@ from consensus_opt.compression.gradients.low_rank.sides import CHUNK, Sides
 from consensus_opt.gradient_sync.layout import Gradient
 from consensus_opt.gradient_sync.low_rank.control import Control, values_of
 from consensus_opt.gradient_sync.low_rank.response import SAMPLE_SIDE, Response, Samples
-from consensus_opt.methods.low_rank import LowRank
 from consensus_opt.transports.tensors import start_copy_to_device
 
 SMOOTHING = 0.75
@@ -53,6 +52,10 @@ class Member(NamedTuple):
         if 4 * values_of(height, width, 1) > height * width:
             return None
         return cls(gradient, skip, height, width)
+
+    @property
+    def shape(self) -> tuple[int, int]:
+        return self.height, self.width
 
     @property
     def size(self) -> int:
@@ -94,7 +97,7 @@ class Group:
         dtype: torch.dtype,
         device: torch.device,
         workers: int,
-        settings: LowRank,
+        control: Control,
     ) -> None:
         self.members = members
         self.numbers = {each.gradient.name: number for number, each in enumerate(members)}
@@ -102,11 +105,10 @@ class Group:
         self.device = device
         self._workers = workers
         self.is_exchanged = False
-        shapes = [(each.height, each.width) for each in members]
-        self.sides = Sides(shapes, self.device)
+        self.sides = Sides([each.shape for each in members], self.device)
         self._arithmetic = arithmetic_for(device, dtype, workers)
         self.bases = Bases(self.sides, self._arithmetic.eliminate)
-        self.control = Control(settings, shapes)
+        self.control = control
         self.response = Response(workers, len(members), dtype, device)
         self.matrices: dict[int, Matrix] = {}
         self._products = Products([])

@@ -210,11 +210,17 @@ def test_what_the_ranks_share_depends_on_no_order_or_precision_of_a_product() ->
     assert all(map(torch.equal, first, second, strict=True))
 
 
-def rank_for(step: float, shape: tuple[int, int] = (1024, 1024), **others: float) -> int:
-    """Return the rank on which control settles, if the lag is 256 at a rank of 1."""
-    control = Control(LowRank(), [shape])
+def rank_for(
+    step: float,
+    shape: tuple[int, int] = (1024, 1024),
+    workers: int = 2,
+    lag_at_one: int = 256,
+    **others: float,
+) -> int:
+    """Return the rank on which control settles, given the lag at a rank of 1."""
+    control = Control(LowRank(), [shape], workers)
     for _ in range(12):
-        lag = 256 / control.ranks[0] - 0.5 if control.ranks[0] else 0.0
+        lag = lag_at_one / control.ranks[0] - 0.5 if control.ranks[0] else 0.0
         reading = Reading(lag, lag * step**2, step**2, 0.0, 1.0, 1.0, 0.0, 0.0, 0.0, 1000.0)
         control.decide([reading._replace(**others)], math.inf)
     return control.ranks[0]
@@ -223,6 +229,8 @@ def rank_for(step: float, shape: tuple[int, int] = (1024, 1024), **others: float
 def test_control_sends_just_enough_to_hold_the_distance() -> None:
     assert rank_for(TARGET / math.sqrt(7.5)) == 32
     assert rank_for(TARGET / math.sqrt(3.5)) == 64
+    assert rank_for(1.0, lag_at_one=64) == 48  # a gradient may wait for one step
+    assert rank_for(1.0, lag_at_one=64, workers=8) == 64
     assert rank_for(1e-6) == 16  # the lag has a limit of its own
     assert rank_for(1e-6, age=125) == 64
     assert rank_for(1e-6, steady=0.028) == 64
