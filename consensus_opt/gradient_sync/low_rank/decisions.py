@@ -22,6 +22,8 @@ from consensus_opt.gradient_sync.low_rank.link import LinkBudget
 from consensus_opt.methods.low_rank import LowRank
 
 _HOST = torch.device("cpu")
+_QUIET_PASSES = 16
+"""The measures of so many first passes are too noisy to name an obstacle in the log."""
 _TOO_FAR = 2.0
 """Under a budget, a distance of so many times the target gets a warning."""
 
@@ -95,7 +97,7 @@ class Decisions:
             self._warn_of_limit()
         lasting = (now for now, then in zip(control.obstacles, before, strict=True) if now is then)
         for obstacle, count in Counter(filter(None, lasting)).items():
-            if obstacle not in self._said:
+            if obstacle not in self._said and self._group.passes > _QUIET_PASSES:
                 self._said.add(obstacle)
                 self._exchange.say(
                     f"{count} of {len(readings)} matrices travel in 4 bits and not as factors, "

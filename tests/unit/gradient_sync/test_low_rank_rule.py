@@ -229,8 +229,8 @@ def rank_for(
 def test_control_sends_just_enough_to_hold_the_distance() -> None:
     assert rank_for(TARGET / math.sqrt(7.5)) == 32
     assert rank_for(TARGET / math.sqrt(3.5)) == 64
-    assert rank_for(1.0, lag_at_one=64) == 48  # a gradient may wait for one step
-    assert rank_for(1.0, lag_at_one=64, workers=8) == 64
+    assert rank_for(1.0, (512, 512), lag_at_one=64) == 48  # a gradient may wait for one step
+    assert rank_for(1.0, (512, 512), lag_at_one=64, workers=8) == 64
     assert rank_for(1e-6) == 16  # the lag has a limit of its own
     assert rank_for(1e-6, age=125) == 64
     assert rank_for(1e-6, steady=0.028) == 64
