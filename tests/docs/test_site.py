@@ -29,7 +29,8 @@ def test_the_reference_has_each_public_name() -> None:
     shown = {heading for page in reference.PAGES for heading in headings(page)}
     components = (ROOT / "docs" / "reference" / "methods.md").read_text().split("## Components")[1]
     shown |= set(re.findall(r"`([A-Z]\w+)`", components))
-    elsewhere = {"sharpness", "Transport"}  # a module; an interface that CONTRIBUTING.md explains
+    modules = {"checkpoint", "sharpness", "simulation", "valley"}
+    elsewhere = modules | {"Transport"}  # an interface that CONTRIBUTING.md explains
     missing = set(consensus_opt.__all__) - shown - elsewhere
     assert not missing, "add them to an api marker in docs/reference, and run `make reference`"
 

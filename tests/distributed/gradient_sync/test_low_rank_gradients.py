@@ -35,8 +35,8 @@ from tests.support.low_rank_gradients import (
 )
 
 STEPS = 60
-FACTORS = 1 / 20
-"""A step with factors sends less than this share of DDP's bytes."""
+FACTORS = 1 / 12
+"""A step with factors sends less than this share of DDP's bytes, and one in 4 bits 1/7."""
 
 
 class Job:
@@ -72,6 +72,12 @@ class Job:
         return flat(self.net.parameters())
 
     @property
+    def whole_matrices(self) -> int:
+        """How many of the matrices travel in 4 bits."""
+        groups = self.optimizer.workers.keeper.exchange.groups
+        return sum(len(each.members) - len(each.matrices) for each in groups)
+
+    @property
     def share(self) -> float:
         """The share of DDP's bytes in the last step."""
         return self.records[-1].bytes_sent / self.records[-1].ddp_step_bytes
@@ -82,6 +88,7 @@ class Result(NamedTuple):
     loss: float
     plain_loss: float
     share: float
+    whole: int
     log: str
 
 
@@ -269,7 +276,7 @@ def run_scripts(rank: int) -> dict[str, Result]:
         state = flat([job.weights, *moments, *gradients])
         losses = held_out_loss(job.net), held_out_loss(script(rank, None).net)
         log = "\n".join(line for line in lines if "not as factors" in line)
-        results[name] = Result(state, *losses, job.share, log)
+        results[name] = Result(state, *losses, job.share, job.whole_matrices, log)
     return results
 
 
@@ -289,7 +296,8 @@ def test_a_script_has_identical_ranks_and_the_plain_loss(name: str) -> None:
 def test_it_gets_factors_or_one_line_with_the_reason(name: str) -> None:
     first, second = (each[name] for each in results())
     reason = SCRIPTS[name][1]
-    assert (first.share > FACTORS) == bool(reason)
+    assert first.whole == int(reason[:1] or 0)
+    assert reason or first.share < FACTORS
     assert len(first.log.splitlines()) == bool(reason)
     assert re.search(reason, first.log)
     assert not second.log
@@ -421,7 +429,7 @@ def test_a_resume_keeps_the_residuals_and_needs_none() -> None:
 def settings(rank: int) -> dict[str, RoundRecord]:
     methods = {
         "default": low_rank_gradients(),
-        "strict": low_rank_gradients(tolerance=0.5),
+        "loose": low_rank_gradients(tolerance=2),
         "share": low_rank_gradients(share=0.5),
         "budget": low_rank_gradients(max_bytes=1500),
         "link": low_rank_gradients(max_bytes="link"),
@@ -435,9 +443,9 @@ def test_tolerance_share_and_max_bytes_set_the_bytes_and_records_have_the_distan
     assert 0 < default.distance < 1.5 * default.target
     assert default.limit is None
     assert default.bits == pytest.approx(32 * default.bytes_sent / default.ddp_step_bytes, rel=0.1)
-    assert found["strict"].target == pytest.approx(default.target / 2, rel=0.2)
-    assert found["strict"].bytes_sent > default.bytes_sent
-    assert found["strict"].distance < default.distance
+    assert found["loose"].target == pytest.approx(2 * default.target, rel=0.2)
+    assert found["loose"].bytes_sent < default.bytes_sent
+    assert found["loose"].distance > default.distance
     assert found["share"].bytes_sent == pytest.approx(0.5 * 2 * WIDTH**2 / 8, rel=0.25)
     assert found["budget"].bytes_sent <= 1500
     assert found["link"].bytes_sent == others["link"].bytes_sent

@@ -2,6 +2,7 @@
 
 import gc
 import os
+import threading
 import time
 from datetime import timedelta
 from typing import Any
@@ -12,6 +13,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer
+from consensus_opt.backends import lifelines
 from consensus_opt.prefix import patches
 from consensus_opt.prefix.options import read_method
 from tests.distributed.backends.test_dead_in_a_change import host_store_on_rank_0
@@ -30,6 +32,16 @@ def resources() -> dict[str, int]:
     }
 
 
+def await_lifelines() -> None:
+    """Let the job's lifelines connect. They belong to its default group, and to no optimizer."""
+    lifelines.watch_default_group()
+    while any(each.name == "consensus-opt roster" for each in threading.enumerate()):
+        time.sleep(0.05)
+    while not lifelines._RUNNING[dist.group.WORLD].lines:
+        time.sleep(0.05)
+    time.sleep(0.1)  # the line opens its socket right after it is listed
+
+
 def train_once(model: nn.Module, method: str, has_prefix: bool) -> None:
     ddp = DDP(model)
     optimizer: Any = adam(ddp)
@@ -46,6 +58,7 @@ def drop_optimizers(rank: int, methods: list[str], has_prefix: bool) -> None:
     model = network()
     if has_prefix and methods == ["quantized_gradients"]:  # all its DDPs share one connection
         train_once(model, *methods, has_prefix)
+    await_lifelines()
     dist.barrier()
     before = resources()
     for method in methods * 2:

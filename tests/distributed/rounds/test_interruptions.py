@@ -275,11 +275,14 @@ dist.destroy_process_group()
 """
 
 THREADS = """
-import atexit, os, pathlib, sys, time
+import atexit, os, pathlib, sys, threading, time
 import torch, torch.distributed as dist
 
 def threads():
-    return len(os.listdir("/proc/self/task"))
+    # The threads of the lifelines hold no tensor, and guard the handlers of the exit.
+    names = "consensus-opt lifelines", "consensus-opt roster"
+    lifelines = [each for each in threading.enumerate() if each.name in names]
+    return len(os.listdir("/proc/self/task")) - len(lifelines)
 
 def report():
     more = threads() > before

@@ -120,5 +120,5 @@ def test_a_gpu_without_a_c_compiler_does_not_run_the_kernels(
     monkeypatch.setenv(*(("CC", compiler) if compiler else ("PATH", str(tmp_path))))
     assert table.run(VerifyJob(GPU, 60), rows.select(["kernels"]))
     output = capsys.readouterr().out
-    assert output.count("Triton finds no C compiler") == 2
-    assert "0 passed, 0 failed, 2 not run" in output
+    assert output.count("Triton finds no C compiler") == 3
+    assert "0 passed, 0 failed, 3 not run" in output
