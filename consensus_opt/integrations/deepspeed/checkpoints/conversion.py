@@ -116,6 +116,7 @@ def load(
             with refusing(saved):
                 parts = new_shards.saved_weights(engine, folder)
             path, client_state = new_shards.load_weights(engine, plain_load, folder, parts, options)
+            all_gather(True)  # the folder is removed next, and slower ranks may still be reading it
     return Loaded(str(saved.folders[0] / Path(path).name), client_state, contents)
 
 
