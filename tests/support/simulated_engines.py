@@ -14,7 +14,7 @@ from consensus_opt.gradient_sync.buckets import HookedAverager
 from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.layout import Gradient
 from consensus_opt.gradient_sync.steps import ReducingEngine
-from consensus_opt.integrations.deepspeed.gradients import _PARTITIONS, ZeROAverager
+from consensus_opt.integrations.deepspeed.gradients import PARTITIONS, ZeROAverager
 from consensus_opt.transports import Transport
 
 LAYER_SECONDS = 0.002
@@ -142,7 +142,7 @@ class ZeRO3(DDP):
         self.reduce_and_partition_stream = self.reduction_stream = self.stream
         self.dp_process_group = SimpleNamespace(size=lambda: 1, rank=lambda: 0)
         self.averaged_gradients: dict[int, Any] = {}
-        setattr(self, _PARTITIONS, ())
+        setattr(self, PARTITIONS, ())
         engine = SimpleNamespace(optimizer=self, zero_optimization_stage=lambda: self.stage)
         engine.enable_backward_allreduce, engine.inside_no_sync_ctxt = True, False
         engine.is_gradient_accumulation_boundary = engine.zero_reduce_bucket_size = lambda: 1
@@ -150,7 +150,7 @@ class ZeRO3(DDP):
         self.averager = ZeROAverager(engine, exchange, transport)
 
     def passes(self) -> None:
-        setattr(self, _PARTITIONS, self.shards)
+        setattr(self, PARTITIONS, self.shards)
         self.gpu.run(LAYER_SECONDS, self.model)
         for parameter, shard in reversed(list(zip(self.model, self.shards, strict=True))):
             self.gpu.run(LAYER_SECONDS, [parameter])
