@@ -238,7 +238,8 @@ class ZeROAverager(HookedAverager):
         self._finish_buckets(leave=_IN_FLIGHT - 1)
         gradients = {key: slice_of(name) for key, name in names.items()}
         wholes = {key: self._unsharded[name] for key, name in names.items()}
-        on_device = {key: each.to(self._engine.device) for key, each in gradients.items()}
+        device = self._parameters[planned[0]].device  # offloaded gradients are on the host
+        on_device = {key: each.to(device) for key, each in gradients.items()}
         parameters = [] if tag else [self._parameters[name] for name in names.values()]
         bucket = start_bucket(self._exchange, on_device, wholes, parameters)
         self._in_flight.append(partial(bucket.finish, list(gradients.values())))
