@@ -35,7 +35,8 @@ def train(stage: int, dtype: torch.dtype, offloads: bool) -> dict[str, Any]:
         "bf16": {"enabled": dtype == torch.bfloat16, "check_grad_overflow": True},
         "zero_force_ds_cpu_optimizer": False,
         "zero_optimization": zero | (OFFLOAD["zero"] if offloads else {}),
-        "consensus": {"method": "low_rank_gradients", "replica_size": 2},
+        # Control would send the narrow shards of stage 3 in 4 bits.
+        "consensus": {"method": "low_rank_gradients", "share": 1.5, "replica_size": 2},
     }
     optimizer = torch.optim.AdamW(net.parameters(), 0.003)
     engine, *_ = deepspeed.initialize(model=net, optimizer=optimizer, config=config)
