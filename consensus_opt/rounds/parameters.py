@@ -159,3 +159,11 @@ class Inventory(Announcer):
     def announce(self) -> None:
         """Tell the other inventories which parameters of their models this optimizer averages."""
         self.claim([*self.engine.parameters(), *self.engine.weights()])
+
+
+def unwrapped(module: nn.Module) -> nn.Module:
+    """Return the model inside DDP, an engine or ``torch.compile``; scripts set its mode alone."""
+    for name in WRAPPERS:
+        if name in module._modules and (inner := module._modules[name]) is not None:
+            return unwrapped(inner)
+    return module

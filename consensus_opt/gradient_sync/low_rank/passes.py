@@ -19,7 +19,7 @@ from torch._dynamo.eval_frame import skip_code
 from torch.utils._pytree import tree_leaves
 
 from consensus_opt.backends.gradients.autograd import after_backward
-from consensus_opt.rounds.parameters import WRAPPERS
+from consensus_opt.rounds.parameters import WRAPPERS, unwrapped
 from consensus_opt.transports.tensors import is_capturing
 
 _CALL = "_compiled_call_impl"
@@ -71,7 +71,7 @@ class Passes:
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def begin(self, module: nn.Module) -> ExitStack | None:
         """Begin a pass, if this call of a module is one; closing the result ends it."""
-        if self._is_inside or not _unwrapped(module).training:
+        if self._is_inside or not unwrapped(module).training:
             return None
         if torch._C._is_tracing() or is_capturing(self._device):
             return None
@@ -188,11 +188,3 @@ def _entrances(module: nn.Module, depth: int) -> Iterator[nn.Module]:
             yield from _entrances(child, depth)
         elif depth:
             yield from _entrances(child, depth - 1)
-
-
-def _unwrapped(module: nn.Module) -> nn.Module:
-    """Return the model inside DDP, an engine or ``torch.compile``; scripts set its mode alone."""
-    for name in WRAPPERS:
-        if (inner := module._modules.get(name)) is not None:
-            return _unwrapped(inner)
-    return module

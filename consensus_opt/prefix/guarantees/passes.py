@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
 from consensus_opt.prefix.parameter_keys import by_parameter
-from consensus_opt.rounds.parameters import WRAPPERS
+from consensus_opt.rounds.parameters import unwrapped
 
 
 class Passes:
@@ -70,11 +70,3 @@ class Passes:
         for used, names in self._reached.items():
             self._training_uses.setdefault(used, set()).update(names)
         self._reached.clear()
-
-
-def unwrapped(module: nn.Module) -> nn.Module:
-    """Return the model inside DDP, an engine or ``torch.compile``; scripts set its mode alone."""
-    for name in WRAPPERS:
-        if name in module._modules and (inner := module._modules[name]) is not None:
-            return unwrapped(inner)
-    return module

@@ -24,11 +24,12 @@ from consensus_opt.patching import wrap
 from consensus_opt.prefix.guarantees.calls import OutermostCalls, is_traced
 from consensus_opt.prefix.guarantees.collectives import ScriptCollectives
 from consensus_opt.prefix.guarantees.common_model import CommonModel
-from consensus_opt.prefix.guarantees.passes import Passes, unwrapped
+from consensus_opt.prefix.guarantees.passes import Passes
 from consensus_opt.prefix.guarantees.touches import Watch
 from consensus_opt.prefix.guarantees.writes import Call
 from consensus_opt.prefix.losses import ScriptLosses
 from consensus_opt.prefix.parameter_keys import by_parameter, released
+from consensus_opt.rounds.parameters import unwrapped
 
 
 class ScriptHooks:
