@@ -71,13 +71,6 @@ class Route:
         found = (local(grad) for each in parameters if (grad := each.grad) is not None)
         return [each._values() if each.is_sparse else each for each in found]
 
-    def after_clearing(self) -> None:
-        """Take note that those values may have been set to zero, because they were not finite."""
-
-    def skip_update(self) -> bool:
-        """Let the engine treat the coming step as an overflow; False if the caller has to skip."""
-        return False
-
     def mark_rank_local(self) -> None:
         """Tell the inventory which parameters this route leaves to each rank."""
 

@@ -65,7 +65,8 @@ def save(
     optimizer.connect()  # the check of a round in flight may move the clock
     optimizer.workers.keeper.agree_on_clock()
     state = _step_folder(folder, optimizer.clock)
-    return optimizer.workers.save_to(state, partial(_save, model, optimizer, extra, evaluate))
+    with optimizer.workers.own_weights():
+        return optimizer.workers.save_to(state, partial(_save, model, optimizer, extra, evaluate))
 
 
 def _save(
@@ -128,7 +129,10 @@ def load(
         and the state of the control are reset.
     """
     _check(optimizer, "load")
-    return optimizer.workers.atomically(partial(_load, folder, model, optimizer, step))
+    with optimizer.workers.own_weights():
+        extra = optimizer.workers.atomically(partial(_load, folder, model, optimizer, step))
+    optimizer.workers.after_loading()
+    return extra
 
 
 def _load(

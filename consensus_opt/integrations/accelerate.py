@@ -21,6 +21,7 @@ from consensus_opt.optimizer.schedulers import scheduled_steps
 from consensus_opt.patching import importing, patched, require
 from consensus_opt.prefix.hidden_optimizer import STEPS
 from consensus_opt.prefix.switch import JobOfClass, switch_on_for_fsdp
+lazy from consensus_opt.prefix.deepspeed.engines import start_with_block
 
 with importing("accelerate", "pip install 'consensus-opt[huggingface]'"):
     import accelerate
@@ -173,7 +174,7 @@ class Accelerator(accelerate.Accelerator):
         config[BLOCK] = {"enabled": False} if is_disabled else self._block(original)
         try:
             # The prefix leaves the engine to this object's job, and only says if it has no method.
-            with patched(block, handler=block.handler if is_disabled else None):
+            with patched(block, handler=block.handler if is_disabled else start_with_block):
                 prepared = super()._prepare_deepspeed(*args)
         finally:
             config[BLOCK] = original
@@ -226,7 +227,7 @@ class Accelerator(accelerate.Accelerator):
         with self._local_models("save_state()"):
             if self._job_under_ddp is not None:
                 for optimizer in needing_mean:
-                    self._job_under_ddp.use_true_mean(optimizer)
+                    self._job_under_ddp.take_mean(optimizer)
             return super().save_state(*args, **kwargs)
 
     def load_state(self, *args: Any, **kwargs: Any) -> None:

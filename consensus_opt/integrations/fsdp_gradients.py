@@ -95,7 +95,7 @@ class ShardAverager(HookedAverager):
         self._groups = WeakSet(parameter_groups(model))  # they refer to the model
         _check_devices(parameters)
         super().__init__(parameters, exchange, transport)
-        exchange.storage = _Shards(self._groups)
+        exchange.storage = ShardStorage(self._groups)
         self.replicas = transport.size
         for group in self._groups:
             self._undo.callback(Rescale(group, self).remove)
@@ -121,7 +121,7 @@ class ShardAverager(HookedAverager):
         return len(parameter._post_accumulate_grad_hooks) > 1  # the script's hooks may follow ours
 
 
-class _Shards(Storage):
+class ShardStorage(Storage):
     """A rank shifts its shards of the weights, which FSDP then gathers with their offsets."""
 
     def __init__(self, groups: Iterable[Any]) -> None:

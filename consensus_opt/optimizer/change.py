@@ -70,11 +70,20 @@ class MethodChanges:
         are_known = self._scalers is not None and all(each() for each in self._scalers)
         if scaled and not (are_known or keeper.are_identical):  # only now do they know the wrapper
             self._scalers = [ref(each) for each in scalers_of(self._optimizer())]
-        if keeper.is_apart:
-            self._make_identical()
-            keeper.are_identical = True
-            if scaled:  # the workers may have computed these gradients at different scales
-                scaled.skip()
+        if self.unite() and scaled:  # the workers may have had different scales in this pass
+            scaled.skip()
+
+    def unite(self) -> bool:
+        """Average workers that should be identical, and tell whether that was needed; collective.
+
+        They differ after they have loaded the models of a method with local steps.
+        """
+        keeper = self._workers.keeper
+        if not keeper.is_apart:
+            return False
+        self._make_identical()
+        keeper.are_identical = True
+        return True
 
     def set_method(self, method: Method) -> None:
         """Change to this method, or raise on all ranks; collective."""

@@ -113,8 +113,11 @@ class ConsensusOptimizer(torch.optim.Optimizer):
     _is_scripts_own = True  # False if the prefix has made it, so that a DDP still gets the hook
     _is_asked_by_dcp = False  # whether torch.distributed.checkpoint has taken its step with it
     _step_supports_amp_scaling = True
-    _after_all: Callable[[], None] | None = None
-    """Follows each step, its hooks, and what those have deferred."""
+    _surround_step: Callable[[], Callable[[bool], None] | None] | None = None
+    """The prefix sets this function, which runs before a step and all of its hooks.
+
+    It may return another one to run after them, which is told whether the step has succeeded.
+    """
 
     def __init__(
         self,
@@ -328,9 +331,6 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         self._start.end()
         step = self._scaled or Step(self._inner.step)
         vars(self)["_last"] = step
-        if self.workers.skips_update:
-            self.workers.skips_update = False
-            step.skip()
         step.has_gradients &= not has_closure  # a closure computes them in the inner step
         step.is_compiled = is_compiled or hasattr(self._inner.step, "_torchdynamo_orig_callable")
         self._keeper.before_update(step)
@@ -348,8 +348,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         """Wrap ``step`` and its hooks: they see unscaled gradients, and leave no scale (C12)."""
         hooked = torch.optim.Optimizer.profile_hook_step(func)
 
-        @wraps(func)
-        def step(self: ConsensusOptimizer, *arguments: Any, **keywords: Any) -> Any:
+        def with_hooks(self: ConsensusOptimizer, /, *arguments: Any, **keywords: Any) -> Any:
             own = vars(self)
             try:
                 own["_is_stepping"] = True
@@ -365,8 +364,19 @@ class ConsensusOptimizer(torch.optim.Optimizer):
             if "_deferred" in own:
                 for action in own.pop("_deferred"):
                     action()
-            if self._after_all is not None:
-                self._after_all()
+            return result
+
+        @wraps(func)
+        def step(self: ConsensusOptimizer, *arguments: Any, **keywords: Any) -> Any:
+            end = None if self._surround_step is None else self._surround_step()
+            if end is None:
+                return with_hooks(self, *arguments, **keywords)
+            try:
+                result = with_hooks(self, *arguments, **keywords)
+            except BaseException:
+                end(False)
+                raise
+            end(True)
             return result
 
         return step
@@ -480,7 +490,8 @@ class ConsensusOptimizer(torch.optim.Optimizer):
                 method. As in the constructor, some reasons raise TypeError or RuntimeError.
             RankMismatchError: In the same way, if the ranks pass different methods.
         """
-        self._changes.set_method(method)
+        with self.workers.own_weights():
+            self._changes.set_method(method)
         self._choices.restart()
         prepare_start(self._keeper)
 
@@ -609,9 +620,10 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         """Shadow the collective calls of workers with more data, until all have finished."""
         self.connect()
         call = None
-        while self.transport.size > 1 and call not in (Call.ENDED, Call.ASK):
-            call = self._keeper.answer()
-            self.mean_model.answer(call)
+        with self.workers.own_weights():
+            while self.transport.size > 1 and call not in (Call.ENDED, Call.ASK):
+                call = self._keeper.answer()
+                self.mean_model.answer(call)
         self._choices.refuse_risk()
 
     # ------------------------------------------------------------------ checkpoints and copies

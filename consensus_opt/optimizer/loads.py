@@ -69,7 +69,7 @@ class Loads:
 
     def _checksums(self) -> list[int]:
         weights = self._engine.weights() or self._engine.parameters()
-        return checksums(weights, self._mean_model.set_aside)
+        return checksums(weights, self._mean_model.set_aside())
 
 
 def checksums(tensors: Iterable[Tensor], own: Mapping[int, Tensor] | None = None) -> list[int]:

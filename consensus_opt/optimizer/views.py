@@ -1,7 +1,7 @@
 """The classes of ``optimizer.models`` and ``optimizer.workers``."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any, SupportsIndex
 from weakref import WeakMethod
@@ -11,7 +11,6 @@ from torch import nn
 from consensus_opt.optimizer import state_dicts
 from consensus_opt.rounds.agreement.handshake import Agreement, Call
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring.monitor import Monitor
 from consensus_opt.rounds.state import State
@@ -55,13 +54,15 @@ class Workers:
 
     Attributes:
         keeper: Takes the steps of the present method; a change of the method replaces it.
-        skips_update: Lets the coming step leave out the inner update; its round still runs.
+        own_weights: Returns a block in which the model holds this worker's own weights. It does so
+            all the time, except under ``consensus-opt run``.
+        after_loading: Call it on all ranks after each worker has loaded its own weights.
     """
 
     def __init__(self, keeper: Keeper) -> None:
         self.keeper = keeper
-        self.skips_update = False
-        self.before_handshake: Callable[[], None] = lambda: None
+        self.own_weights: Callable[[], AbstractContextManager[Any]] = nullcontext
+        self.after_loading: Callable[[], None] = lambda: None
 
     @property
     def context(self) -> Context:
@@ -106,7 +107,6 @@ class Workers:
 
         ``extra`` describes what else has to be identical.
         """
-        self.before_handshake()  # the prefix puts the worker's own weights in place
         self.keeper.drain()
         with self.context.guard.hold():
             return self.keeper.checks.before_call(call, extra)
@@ -124,7 +124,3 @@ class Workers:
     def parameters(self) -> Buckets:
         """Return the parameters of the next round."""
         return self.context.participants(self.state.moved).x
-
-    def context_for(self, optimizer: Any) -> Context:
-        """Return a context in which these workers can compare another optimizer's state."""
-        return replace(self.context, engine=Engine(optimizer))

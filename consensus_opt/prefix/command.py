@@ -34,15 +34,16 @@ except ValueError as error:
 @click.option(
     "--method",
     metavar="TEXT",
-    help="A name or a call, such as auto, controlled_streaming, 'dppf(period=4)' or "
+    help="A name or a call, such as auto, low_rank_gradients, 'dppf(period=4)' or "
     "'consensus_control(\"ring\")'.  [default: quantized_gradients]",
 )
 @click.option(
     "--total-steps",
     type=click.IntRange(1),
     metavar="N",
-    help="Optimizer steps of the whole training, also those before a resume; DPPF and gossip need "
-    'them. The last one averages the workers, which "total_steps" in DeepSpeed\'s JSON does not.  '
+    help="Optimizer steps of the whole training, also those before a resume. DPPF, gossip and "
+    "periods above 16 need them. "
+    'The last one averages the workers, which "total_steps" in DeepSpeed\'s JSON does not.  '
     "[default: what Trainer, Lightning or DeepSpeed's scheduler says]",
 )
 @click.option(
@@ -93,8 +94,8 @@ def run(
     \b
         consensus-opt run --method auto -- horovodrun -np 8 python train.py
 
-    With auto, the job times the methods that keep DDP's loss, and takes the fastest. Without
-    --method, the nodes send quantized gradients and stay identical.
+    With auto, the nodes stay identical, and compress their gradients as far as the link needs.
+    Without --method, they send the gradients in 4 bits.
     """  # noqa: D301
     options = f"replica-size={replica_size or 'auto'}"
     if not check_identical:

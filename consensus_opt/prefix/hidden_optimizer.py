@@ -26,8 +26,8 @@ from consensus_opt.optimizer.connection import Connection
 from consensus_opt.optimizer.grad_scaler import SCALER_ATTRIBUTES, forget
 from consensus_opt.patching import instances, patched, wrap
 from consensus_opt.prefix import distributed_checkpoint
-from consensus_opt.prefix.guarantees.norms import NORMS
 from consensus_opt.prefix.job import PrefixedJob
+from consensus_opt.prefix.local_steps.supervisor import own_weights
 from consensus_opt.rounds.engine import Engine
 
 
@@ -45,7 +45,6 @@ class HiddenOptimizer(ConsensusOptimizer):
         self, job: PrefixedJob, optimizer: Optimizer, method: Method, **options: Any
     ) -> None:
         carried = state_dicts.take_carried(optimizer)
-        job.script.find_views(Engine(optimizer).parameters())
         options.setdefault("broadcast", False)
         super().__init__(optimizer, method, **options)
         self._load(carried)
@@ -129,7 +128,7 @@ class Steps:
         """Let this adopter take an optimizer now, unless that has a hidden one."""
         if self.hidden_of(optimizer) is None:
             stepping = _stepping(optimizer) or optimizer
-            with self._job.script.own_weights():
+            with own_weights():
                 self._hidden[stepping] = ref(adopter(stepping))
 
     def hidden_of(self, optimizer: Any) -> Any:
@@ -191,7 +190,7 @@ class Steps:
             distributed_checkpoint.ask_for_clock(optimizer)
             return None
         for adopt in self.adopters:
-            with self._job.script.own_weights():
+            with own_weights():
                 hidden = adopt(optimizer)
             if hidden is not None:
                 self._hidden[optimizer] = ref(hidden)
@@ -206,9 +205,7 @@ STEPS = Steps()
 
 @cache
 def patch_for_local_steps(job: PrefixedJob) -> None:
-    """Install the patches that hidden optimizers and the guarantees need."""
-    job.script.install()
-    NORMS.install()
+    """Install the patches that hidden optimizers need."""
     distributed_checkpoint.install()
     STEPS.install(job)
 

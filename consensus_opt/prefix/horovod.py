@@ -24,6 +24,7 @@ from consensus_opt.optimizer.state_dicts import without_entry
 from consensus_opt.patching import after_import, wrap
 from consensus_opt.prefix.horovod_elastic import Resets
 from consensus_opt.prefix.job import LACKS_COMMAND, PrefixedJob
+from consensus_opt.prefix.local_steps.supervisor import SUPERVISORS, own_weights
 from consensus_opt.prefix.models import find_model
 from consensus_opt.prefix.notices import place, say, say_on_rank_0
 from consensus_opt.rounds.engine import Engine
@@ -119,7 +120,6 @@ class _Guards:
 
     def __init__(self, job: PrefixedJob, horovod: Any) -> None:
         self._job = job
-        self._script = job.script
         self._horovod = horovod
         self.guarded_join = horovod.join
         self._poll = horovod.poll
@@ -137,7 +137,7 @@ class _Guards:
             original = wraps(original)(partial(self._handles.start, original))
         # The guards give blocking calls one name, which Horovod refuses to two threads at once.
         is_beside_training = current_thread() is not main_thread() and name not in _REPLACED
-        if name == "broadcast_parameters" and not self._is_active() and self._spares_link:
+        if name == "broadcast_parameters" and not self._is_active() and self._job.options.names_method:
             original = partial(_broadcast_unequal, original)
         if is_beside_training or not self._is_active():
             return original(*args, **kwargs)
@@ -148,30 +148,25 @@ class _Guards:
         arguments = [*args, *kwargs.values()]
         sets = (each for each in arguments if isinstance(each, self._horovod.ProcessSet))
         ranks = next(sets, self._horovod.global_process_set).ranks
-        if name.startswith(("broadcast", "allgather", "reducescatter")):
-            self._script.note_collective(arguments, ranks)
-        with self._script.collectives.in_horovod(ranks, is_blocking="_async" not in name):
+        with self._job.collectives.in_horovod(ranks, is_blocking="_async" not in name):
             return guarded(name, original, has_handles=True)(*args, **kwargs)
 
-    @property
-    def _spares_link(self) -> bool:
-        method = self._job.given_method
-        return method.auto is not None or method.is_for_far_links
-
     def _join(self, join: Callable[[], int]) -> int:
-        """Wait for the ranks that still have data, and then go on with the reports of all."""
-        supervisors = [each for each in list(self._script.listeners) if each.is_active]
-        self._script.hide()  # this rank takes part in the others' rounds
-        for each in supervisors:
-            each.before_join()
-        last_rank = join()
-        self._script.collectives.after_join()
-        own = {each.number: each.steps_taken for each in supervisors}
-        of_ranks = backend.allgather_values(own, "reports")
-        for each in supervisors:
-            if all(each.number in steps for steps in of_ranks):
-                each.after_join([steps[each.number] for steps in of_ranks])
+        """Take part in the rounds of the ranks that still have data, and then renew the mean."""
+        with own_weights():
+            last_rank = join()
+        self._job.collectives.after_join()
+        if self._job.options.has_local_steps:
+            self._take_means()
         return last_rank
+
+    def _take_means(self) -> None:
+        """A rank that has had no data for an optimizer lacks its common model; collective."""
+        own = {each.number: each for each in list(SUPERVISORS)}
+        of_ranks = backend.allgather_values(list(own), "optimizers")
+        for number, supervisor in own.items():
+            if all(number in numbers for numbers in of_ranks):
+                supervisor.take_mean_anew()
 
     def poll(self, original: Callable[[int], bool], handle: int) -> bool:
         is_complete = original(handle)
@@ -221,7 +216,6 @@ def _create_optimizer(
     model = None
     if job.options.has_local_steps:
         others = [pair[1] for pair in named if isinstance(pair, tuple)]
-        job.script.find_views(Engine(arguments["optimizer"]).parameters())
         model = find_model(Engine(arguments["optimizer"]).parameters(), others)
     optimizer = hvd.DistributedOptimizer(
         **arguments,
@@ -242,7 +236,8 @@ def _create_optimizer(
 
 
 def _follow(job: PrefixedJob, guards: _Guards, optimizer: Any) -> None:
-    job.follow(optimizer, partial(_connect_all_ranks, optimizer.transport.levels()[-1].backend))
+    across = optimizer.transport.levels()[-1].backend
+    job.follow(optimizer, find_store=partial(_store_of_all_ranks, across))
     guards.activate()
 
 
@@ -251,7 +246,7 @@ def _connect_after_reset(job: PrefixedJob, guards: _Guards, optimizer: Any) -> N
     own = {METHOD: describe(optimizer.method)} if optimizer.workers.context.saves_method else {}
     optimizer.follow_saved_method({"history": backend.allgather_values(own, "method")[0]})
     optimizer.workers.engine.replica_size = _agree_on_replica_size(job)
-    optimizer.set_method(optimizer.method)  # this connects, and lets auto() time its rung anew
+    optimizer.set_method(optimizer.method)  # this connects
     if optimizer.clock:
         say_on_rank_0(
             f"After step {optimizer.clock}, training goes on with {named(optimizer.method)}, and "
@@ -261,9 +256,9 @@ def _connect_after_reset(job: PrefixedJob, guards: _Guards, optimizer: Any) -> N
         _follow(job, guards, optimizer)
 
 
-def _connect_all_ranks(across: str) -> Any:
-    """Return a new transport over all ranks, with the backend that reaches the other workers."""
-    return connect(name="horovod" if across == backend.HorovodTransport.backend else "gloo")
+def _store_of_all_ranks(across: str) -> Any:
+    """Return a store for the watchdog; there is none if the rounds go through Horovod."""
+    return None if across == backend.HorovodTransport.backend else connect(name="gloo").store
 
 
 def _scripts_state(optimizer: Any, state: dict[str, Any]) -> Any:

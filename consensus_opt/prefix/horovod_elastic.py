@@ -1,7 +1,7 @@
 """``consensus-opt run`` under ``hvd.elastic``: the optimizers begin anew after each reset.
 
-A new worker knows nothing of the past. So before a reset the others give up their connections,
-their guarantees and the state of their method. Horovod then hands on the weights and the optimizer,
+A new worker knows nothing of the past. So before a reset the others give up their connections
+and the state of their method. Horovod then hands on the weights and the optimizer,
 and all ranks connect alike when they enter the script's function, with rank 0's method.
 """
 
@@ -63,7 +63,6 @@ class Resets:
 
     def _average(self) -> None:
         """Keep the progress of all workers, which still answer: Horovod would keep rank 0's."""
-        self._job.script.hide()
         for optimizer in list(self._is_connected):
             if optimizer.workers.has_rounds:
                 ConsensusOptimizer.synchronize(optimizer)
@@ -81,9 +80,8 @@ class Resets:
 
 
 def _remove_hooks(optimizer: Any) -> None:
-    """Remove the prefix's hooks, which alone keep an optimizer's supervisor alive."""
-    optimizer._choices.on_risk = None
-    for kind in "step_pre", "step_post", "load_state_dict_post":
+    """Remove the hooks with which the prefix has followed an optimizer."""
+    for kind in "step_pre", "step_post":
         hooks = getattr(optimizer, f"_optimizer_{kind}_hooks")
         for key, hook in list(hooks.items()):
             if str(getattr(hook, "func", hook).__module__).startswith(f"{__package__}."):

@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from itertools import groupby
@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 from weakref import ref
 
 import torch.distributed as dist
-from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt.advice import UNDER_PREFIX
@@ -19,22 +18,21 @@ from consensus_opt.autotune.survey import small_probe
 from consensus_opt.backends import departures, launcher, lifelines, process_groups
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.stores import machine
-from consensus_opt.backends.torch_distributed import HostTransport
 from consensus_opt.errors import PeerError
 from consensus_opt.gradient_sync.hook import compare_options
 from consensus_opt.integrations.from_json.sinks import open_sinks
+from consensus_opt.methods import Method
 from consensus_opt.methods.recipes import quantized_gradients
 from consensus_opt.optimizer import ConsensusOptimizer
-from consensus_opt.optimizer.mean_model.modes import Modes
-from consensus_opt.prefix import kept_workers
-from consensus_opt.prefix.auto import Follower
-from consensus_opt.prefix.guarantees.channel import Connect
-from consensus_opt.prefix.guarantees.script import ScriptHooks
-from consensus_opt.prefix.guarantees.supervisor import Supervisor
-from consensus_opt.prefix.guarantees.weights import Weights
+from consensus_opt.prefix import kept_workers, streaming
 from consensus_opt.prefix.last_step import Training
+from consensus_opt.prefix.local_steps.supervisor import SUPERVISORS, Supervisor
+from consensus_opt.prefix.local_steps.weights import Weights
+from consensus_opt.prefix.losses import ScriptLosses
 from consensus_opt.prefix.notices import NOTICE_SECONDS, Logs, place, say, say_on_rank_0
 from consensus_opt.prefix.options import Options
+from consensus_opt.prefix.watchdog.collectives import ScriptCollectives
+from consensus_opt.prefix.watchdog.thread import Watchdog
 from consensus_opt.rounds.monitoring import run_log
 from consensus_opt.rounds.monitoring.telemetry import Sink
 
@@ -63,18 +61,23 @@ class PrefixedJob:
             ranks. These stay in full precision, which the next optimizer step reports.
         awaits_optimizer: Whether a DDP has averaged gradients before local steps have begun.
         training: Follows the optimizers that take local steps.
-        script: Follows what the script does between those steps.
-        followers: For each optimizer that may take local steps, a weak reference to its follower.
+        collectives: Counts the script's own collective calls.
+        losses: Gives the script's losses to the records.
+        supervisors: For each optimizer that may take local steps, a weak reference to that.
         given_method: The method of the command, also after the job has fallen back on another.
     """
 
-    def __init__(self, options: Options, script: ScriptHooks | None = None) -> None:
+    def __init__(self, options: Options, process: PrefixedJob | None = None) -> None:
+        """A job beside that of the ``process`` shares what observes the script."""
         self.is_on = False
         self.is_handled = False
         self.has_unreported_subgroup = False
         self.awaits_optimizer = False
-        self.script = script or ScriptHooks()
-        self.followers: Any = WeakIdKeyDictionary()
+        self.collectives: ScriptCollectives = process.collectives if process else ScriptCollectives()
+        self.losses: ScriptLosses = process.losses if process else ScriptLosses()
+        self.supervisors: Any = WeakIdKeyDictionary()
+        self._process = process or self
+        self._watchdog: Watchdog | None = None
         self._optimizers = 0
         self._comparisons = 0
         self._logs = Logs()
@@ -101,42 +104,33 @@ class PrefixedJob:
                 f"{reason}."
             )
 
+    def keep_streaming(self, obstacle: str) -> None:
+        """Take the method of streaming that was named, because its stand-in cannot serve the job."""
+        if (named := self.options.streaming) is not None:
+            self.options = replace(self.options, method=named, streaming=None)
+            self.given_method = named
+            say_on_rank_0(streaming.notice_of_obstacle(named, obstacle))
+
+    def announce_stand_in(self) -> None:
+        """Say which method the job has taken, if that stands in for streaming."""
+        if self.options.streaming is not None:
+            say_on_rank_0(streaming.notice_of_choice(self.options.streaming))
+
     def begin_loop(self, done: int, total: float) -> None:
         """Take note that a framework begins its loop, with so many steps done and in all."""
         self.training.begin_loop(done, total)
         run_log.begin_training()
         self._logs.begin_training()
 
-    def evaluate(self) -> None:
-        """Put the true mean in place, for an evaluation inside a framework's loop; collective."""
-        self.training.use_true_mean()
-        self.script.show(lambda _: True)
-
-    def resume_watch(self, models: Sequence[nn.Module]) -> None:
-        """Follow a call of ours that has left the worker's own weights in these models.
-
-        A layer that has merged them in ``eval()`` would take the common model's out again.
-        """
-        self.script.watch()
-        if Modes(models).written:
-            self.script.show(lambda _: True)
-
-    def use_true_mean(self, optimizer: ConsensusOptimizer) -> None:
-        """Let the true mean be an optimizer's common model until its next step; collective."""
-        if optimizer in self.followers and (supervisor := self.followers[optimizer]().supervisor):
-            supervisor.use_true_mean()
-
-    def after_loading_workers(self, optimizer: ConsensusOptimizer) -> None:
-        """Follow a checkpoint with the weights of all workers; collective if they differ."""
-        if optimizer in self.followers:
-            self.followers[optimizer]().after_loading_workers(optimizer)
+    def take_mean(self, optimizer: ConsensusOptimizer) -> None:
+        """Make the workers' present mean an optimizer's common model; collective."""
+        if optimizer in self.supervisors:
+            self.supervisors[optimizer]().take_mean()
 
     def step_aside(self, reason: str) -> None:
         """Tell the user why the job trains as it would without the command."""
         self.is_handled = True
-        effect = (
-            "--method has no effect" if self.options.has_local_steps else "Nothing is quantized"
-        )
+        effect = "--method has no effect" if self.options.names_method else "Nothing is quantized"
         say_on_rank_0(f"{effect} {reason}.")
 
     def yield_to_script(self) -> None:
@@ -144,7 +138,7 @@ class PrefixedJob:
         self.is_handled = True
         UNDER_PREFIX.clear()
         options = self.options
-        if options.has_local_steps or options.total_steps or options.records:
+        if options.names_method or options.total_steps or options.records:
             say_on_rank_0(
                 "The script or its configuration has a method of its own, which wins over "
                 "--method, --total-steps and --records."
@@ -154,64 +148,55 @@ class PrefixedJob:
         """Leave the method to the block in DeepSpeed's configuration."""
         self.is_handled = True
         UNDER_PREFIX.clear()
-        if self.options.has_local_steps:
+        if self.options.names_method:
             say_on_rank_0("DeepSpeed's configuration names a method, which wins over --method.")
 
     def follow(
         self,
         optimizer: ConsensusOptimizer,
-        connect: Connect = HostTransport,
         weights: Weights | None = None,
-        on_supervised: Callable[[], None] = lambda: None,
-        register_load_hook: Callable[[Callable[[], None]], None] = lambda _: None,
+        find_store: Callable[[], Any] | None = None,
     ) -> None:
         """Apply the options to an optimizer that a patch has created; collective.
 
-        From its first local step on, a supervisor keeps the guarantees for it. That reaches all
-        ranks through ``connect``, and writes the common model to ``weights``. An engine whose
-        checkpoints hold all workers gives ``register_load_hook``.
+        Args:
+            optimizer: If it may take local steps, it gets a supervisor.
+            weights: Those that hold the common model, if they are not the optimizer's parameters.
+            find_store: Returns a store of all ranks, in a job without torch.distributed.
         """
         self.is_handled = True
         workers = optimizer.workers
-        if workers.context.is_elastic:  # the guarantees need fixed ranks
+        if workers.context.is_elastic:  # the script asks for the mean itself
             return
+        self.announce_stand_in()
         self.add_sinks(optimizer)
-        auto = optimizer.method.auto
-        if not (optimizer.method.follows_link or (auto and not auto.link)):  # these time the link
+        if not times_link(optimizer.method):
             parameters = workers.engine.parameters()
             workers.monitor.log.bandwidth = small_probe(workers.context, parameters)
-        if not (workers.has_rounds or auto or self.options.may_change):
+        if not (workers.has_rounds or self.options.may_change):
             if workers.context.saves_method:
                 self.fall_back("it had done so before its checkpoint")
             if self.options.total_steps is not None:
                 optimizer.total_steps = self.options.total_steps
             return
         self._logs.add(workers.monitor.log)
-        self.script.losses.follow(optimizer)
+        self.losses.follow(optimizer)
+        start_watchdog = partial(self._process._start_watchdog, find_store or self.announce_rank)
+        weights = weights or Weights(optimizer.models)
+        supervisor = Supervisor(self, optimizer, weights, start_watchdog)
+        self.supervisors[optimizer] = ref(supervisor)
+        self.training.follow(supervisor)
 
-        def make_supervisor() -> Supervisor:
-            written = weights or Weights(optimizer.models)
-            supervisor = Supervisor(self, optimizer, connect, written)
-            on_supervised()
-            return supervisor
-
-        supervisor = make_supervisor() if workers.has_rounds else None
-        followed = self.training.follow(optimizer)
-        if supervisor is not None:
-            self.training.supervise(followed, supervisor)
-        follower = Follower(self, optimizer, followed, make_supervisor)
-        self.followers[optimizer] = ref(follower)
-        if self.training.is_edited:
-            follower.follow_calls(optimizer)
-        register_load_hook(partial(follower.after_loading_workers, optimizer))
+    def _start_watchdog(self, find_store: Callable[[], Any]) -> None:
+        if self._watchdog is None:
+            self._watchdog = Watchdog(self.collectives, find_store(), *place())
 
     def forget_optimizers(self) -> None:
-        """Keep no guarantee for the optimizers so far, which will be followed anew."""
-        for common_model in list(self.script.common_models):
-            common_model.retire()
-        self.script.common_models.clear()
-        self.script.listeners.clear()
-        self.script.collectives.after_join()
+        """Leave the optimizers so far alone, which will be followed anew among other ranks."""
+        for supervisor in list(SUPERVISORS):
+            supervisor.remove()
+        self.collectives.after_join()
+        self._watchdog = None
         self._optimizers = 0
         self._logs.begin_training()
 
@@ -292,6 +277,11 @@ class PrefixedJob:
         block_sizes = [len(list(block)) for _, block in groupby(machines)]
         size = math.gcd(*block_sizes)
         return size if size < len(ranks) else 1
+
+
+def times_link(method: Method) -> bool:
+    """Tell whether a method measures the link itself, so that the log needs no probe of its own."""
+    return method.follows_link or (method.auto is not None and method.auto.link is None)
 
 
 def _key(rank: int) -> str:

@@ -14,13 +14,20 @@ from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt.errors import TIMEOUT
+from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
-from consensus_opt.prefix.guarantees.obstacles import workers_differ
-from consensus_opt.prefix.guarantees.supervisor import Supervisor
 from consensus_opt.prefix.kept_workers import KeptWorkers
+from consensus_opt.prefix.local_steps.obstacles import workers_differ
+from consensus_opt.prefix.local_steps.supervisor import (
+    Supervisor,
+    has_common_model,
+    steps_between_means,
+)
 from consensus_opt.prefix.notices import explain_long_wait, say_on_rank_0
 from consensus_opt.prefix.parameter_keys import by_parameter
 
+_FEW_STEPS = 16
+"""A saved model may lack so many of the last steps. Rarer rounds need the length of training."""
 _SAVES_OWN = " What the script saves before that is worker 0's model."
 _GOES_ON = (
     "Training goes on after step {}, which should have been its last, so the workers differ "
@@ -46,7 +53,7 @@ class _Progress:
         last_step: The step with which training should end, if that is known.
         loop: The number of the framework's loop from which it has its ``last_step``.
         needs_average: Whether the workers differ, and no later optimizer has taken over.
-        has_common_model: Whether the script reads the workers' mean after any step.
+        method: That of its latest step, if that was a local one.
     """
 
     clock: int = 0
@@ -55,7 +62,7 @@ class _Progress:
     last_step: int | None = None
     loop: int | None = None
     needs_average: bool = False
-    has_common_model: bool = False
+    method: Method | None = None
 
     @property
     def has_ended(self) -> bool:
@@ -63,34 +70,28 @@ class _Progress:
 
     def saved_model(self) -> str:
         """Return the summary's sentence on the saved model, if it needs one of the prefix."""
-        if self.has_common_model:
-            return "Evaluations and saves got the workers' mean, unless they came in every step."
-        if self.needs_average:
-            return "What the script has saved is worker 0's model."
-        return ""
+        if self.method is None:
+            return ""
+        if has_common_model(self.method):
+            steps = steps_between_means(self.method)
+            when = f"every {steps} steps" if math.isfinite(steps) else "in each round"
+            return f"Evaluations and saves got the workers' mean, which was renewed {when}."
+        return "What the script has saved is worker 0's model." * self.needs_average
 
     def final_warning(self) -> str:
         """Return what to say at exit if the script has not got the mean model that it expected."""
-        if self.last_step is None or self.has_common_model or not self.needs_average:
+        if self.last_step is None or self.method is None or not self.needs_average:
             return ""
+        saved = "worker 0's model, and not the mean"
+        if has_common_model(self.method):
+            saved = "the workers' mean of an earlier step"
+            if steps_between_means(self.method) <= _FEW_STEPS:
+                return ""
         return (
             f"Training ended at step {self.training_step}, and not at step {self.last_step}, so "
-            "what the script has saved at its end is worker 0's model, and not the mean. If that "
-            f"was the whole training, write --total-steps {self.training_step}."
+            f"what the script has saved at its end is {saved}. If that was the whole training, "
+            f"write --total-steps {self.training_step}."
         )
-
-
-@dataclass
-class Followed:
-    """An optimizer's progress and its supervisor, which ``auto()`` needs only with local steps.
-
-    Only the optimizer's hooks hold it, because the supervisor keeps the optimizer alive.
-    """
-
-    progress: _Progress
-    supervisor: Supervisor | None = None
-    hook: int = 0
-    """The key of the hook that follows a step."""
 
 
 class Training:
@@ -123,55 +124,47 @@ class Training:
         self._running = []
         self._in_loop = {}
 
-    def use_true_mean(self) -> None:
-        """Let an evaluation or a save inside a framework's loop get the true mean; collective."""
+    def take_mean(self) -> None:
+        """Give an evaluation or a save inside a framework's loop the present mean; collective."""
         for supervisor in self._in_loop or ():
-            supervisor.use_true_mean()
+            supervisor.take_mean()
 
     def end_loop(self) -> None:
-        """Average workers that an early stop or a load of the best model left apart; collective."""
+        """Average workers that an early stop has left apart; collective."""
         for supervisor, progress in (self._in_loop or {}).items():
-            if progress.needs_average or progress.has_ended:
-                if workers_differ(supervisor.optimizer.workers):
-                    _average(supervisor.optimizer, supervisor, self._kept)
-                supervisor.common_model.note_equal()
+            workers = supervisor.optimizer.workers
+            if workers.has_rounds and (progress.needs_average or progress.has_ended):
+                if supervisor.common_model.has_loaded_weights:  # the framework's best model
+                    supervisor.common_model.release()
+                if workers_differ(workers):
+                    _average(supervisor.optimizer, self._kept)
+                with supervisor.own_weights():
+                    supervisor.common_model.release()
                 progress.needs_average = False
         self._in_loop = None
         self._length = None  # the script may go on with a loop of its own
 
-    def follow(self, optimizer: ConsensusOptimizer) -> Followed:
+    def follow(self, supervisor: Supervisor) -> None:
         """Give an optimizer the length of training, and average the workers in its last step."""
-        followed = Followed(_Progress())
+        optimizer, progress = supervisor.optimizer, _Progress()
         monitor = optimizer.workers.monitor
         monitor.saves.stop()
         monitor.excuses_next_step = True  # the library may have averaged its gradients
         if not (self.is_edited and optimizer.method.topology is not None):
-            monitor.log.saved_model = followed.progress.saved_model
-            monitor.log.missing_mean = followed.progress.final_warning
-        hook = optimizer.register_step_pre_hook(partial(self._before_step, followed))
+            monitor.log.saved_model = progress.saved_model
+            monitor.log.missing_mean = progress.final_warning
+        hook = optimizer.register_step_pre_hook(partial(self._before_step, progress, supervisor))
         # An adapter's own hook may need total_steps already.
         optimizer._optimizer_step_pre_hooks.move_to_end(hook.id, last=False)  # type: ignore[attr-defined]
-        followed.hook = optimizer.register_step_post_hook(partial(self._after_step, followed)).id
+        optimizer.register_step_post_hook(partial(self._after_step, progress))
         timeout = getattr(optimizer.transport.levels()[-1], "timeout", TIMEOUT)
         explain_long_wait(optimizer.workers.context.guard, timeout)
-        return followed
-
-    def supervise(self, followed: Followed, supervisor: Supervisor) -> None:
-        """Take note of an optimizer's supervisor, at the start or in the middle of a loop."""
-        progress = followed.progress
-        followed.supervisor = supervisor
-        is_gossip = supervisor.optimizer.method.topology is not None
-        progress.has_common_model = not is_gossip
-        supervisor.may_skip = partial(_may_skip, progress, supervisor)
-        hooks: Any = supervisor.optimizer._optimizer_step_post_hooks
-        hooks.move_to_end(followed.hook)  # the last step's average comes after the supervisor
-        if progress.loop == self._loop:
-            self._announce(followed, supervisor.optimizer)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _before_step(self, followed: Followed, optimizer: Any, *_: Any) -> None:
+    def _before_step(
+        self, progress: _Progress, supervisor: Supervisor, optimizer: Any, *_: Any
+    ) -> None:
         """Prepare for the first step of a loop. By then the script has loaded its checkpoint."""
-        progress = followed.progress
         if progress.loop == self._loop:
             return
         last_step = self.last_step(optimizer)
@@ -188,18 +181,11 @@ class Training:
         self._running.append(progress)
         for parameter in optimizer.workers.engine.parameters():
             self._trained_by[parameter] = progress
-        if followed.supervisor is not None or optimizer.method.auto is None:
-            self._announce(followed, optimizer)
-
-    def _announce(self, followed: Followed, optimizer: ConsensusOptimizer) -> None:
-        """Say which model the script will get, and let a framework's loop average the workers."""
-        progress, supervisor = followed.progress, followed.supervisor
-        if self._in_loop is not None and supervisor is not None:
+        if self._in_loop is not None:
             self._in_loop[supervisor] = progress
-        if optimizer.workers.has_rounds and progress.last_step:
-            caveat = "" if progress.has_common_model else _SAVES_OWN
-            note = f"Step {progress.last_step} averages the workers.{caveat}"
-            optimizer.workers.monitor.log.add_note(note)
+        if optimizer.workers.has_rounds and last_step:
+            caveat = "" if has_common_model(optimizer.method) else _SAVES_OWN
+            optimizer.workers.monitor.log.add_note(f"Step {last_step} averages the workers.{caveat}")
 
     def last_step(self, optimizer: ConsensusOptimizer) -> int | None:
         """Return the clock at which training ends; raise if it is needed and unknown."""
@@ -209,17 +195,22 @@ class Training:
         if self._length is not None:
             in_earlier_loops = max(0, optimizer.clock - self._length.done)
             return in_earlier_loops + self._length.total
-        if self.is_edited:
-            return None
-        scheduled = optimizer.workers.monitor.expected_steps  # by DeepSpeed's scheduler
+        scheduled = optimizer.workers.monitor.expected_steps  # by a scheduler
         method = optimizer.method
-        needs_length = method.pushes or not (method.adds_differences or method.topology is None)
+        is_rare = has_common_model(method) and steps_between_means(method) > _FEW_STEPS
+        if self.is_edited and not is_rare:
+            return None
+        needs_length = is_rare or method.pushes
+        needs_length |= method.topology is not None and not method.adds_differences
         if scheduled is None and needs_length and optimizer.workers.has_rounds:
+            how = "Add --total-steps N to consensus-opt run"
+            if self.is_edited:
+                how = f"Write {optimizer.workers.engine.spell('total_steps', 'N')}"
             raise ValueError(
-                f"--method is {method.name}, which has to know the last step of the training, "
-                "and this script does not tell which step that is. Add --total-steps N to "
-                "consensus-opt run, where N counts the optimizer's steps in the whole training "
-                "(epochs times batches per rank, divided by the accumulation)"
+                f"{'the method' if self.is_edited else '--method'} is {method.name}, which has to "
+                "know the last step of the training, and this script does not tell which step that "
+                f"is. {how}, where N counts the optimizer's steps in the whole training (epochs "
+                "times batches per rank, divided by the accumulation)"
             )
         return scheduled
 
@@ -246,8 +237,7 @@ class Training:
         return max(counts)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _after_step(self, followed: Followed, optimizer: Any, *_: Any) -> None:
-        progress, supervisor = followed.progress, followed.supervisor
+    def _after_step(self, progress: _Progress, optimizer: Any, *_: Any) -> None:
         if optimizer.clock == progress.clock:  # DeepSpeed has only accumulated gradients
             return
         progress.clock = optimizer.clock
@@ -257,47 +247,34 @@ class Training:
         interval = step - progress.training_step
         progress.training_step = step
         progress.needs_average = not optimizer.workers.keeper.are_identical
+        progress.method = optimizer.method if optimizer.workers.has_rounds else None
         last_step = progress.last_step
         if last_step is None or not optimizer.workers.has_rounds:
             return
         # An optimizer that steps less often than another, as in a GAN, never reaches that clock.
         may_not_step_again = progress.clock < step <= last_step <= step + interval
-        # A script counts either its batches or its updates, and a skipped step parts the two.
-        dropped = 0 if supervisor is None else supervisor.bad_steps.dropped
-        if last_step in (progress.clock, progress.clock + dropped) or may_not_step_again:
-            _average(optimizer, supervisor, self._kept)
+        if last_step == progress.clock or may_not_step_again:
+            _average(optimizer, self._kept)
             progress.needs_average = False
         elif progress.clock > last_step:
             option = '"total_steps"' if self.is_edited else "--total-steps"
             say_on_rank_0(_GOES_ON.format(last_step, option))
 
 
-def _may_skip(progress: _Progress, supervisor: Supervisor) -> bool:
-    """Tell whether a step will follow the next one: the last step must not be skipped."""
-    batches = supervisor.optimizer.clock + supervisor.bad_steps.dropped
-    return progress.last_step is None or not progress.last_step - 2 <= batches < progress.last_step
-
-
-def _average(
-    optimizer: ConsensusOptimizer, supervisor: Supervisor | None, kept: KeptWorkers | None
-) -> None:
+def _average(optimizer: ConsensusOptimizer, kept: KeptWorkers | None) -> None:
     """Set all workers to their mean; collective.
 
     The backward pass for another optimizer may be still to come. Autograd would refuse it if it saw
     that BatchNorm's statistics have changed, although it does not use them.
     """
     workers = optimizer.workers
-    if supervisor is not None:
-        supervisor.common_model.statistics.repair()
-        supervisor.common_model.forget()  # a rank that is behind may still ask for the mean
     workers.keeper.drain()
     if kept is not None:
-        kept.save(optimizer)
+        with workers.own_weights():
+            kept.save(optimizer)
     buffers = (each for model in optimizer.models for each in model.buffers())
     with _unsafe_preserve_version_counter(tuple(b for b in buffers if not b.is_inference())):
         ConsensusOptimizer.synchronize(optimizer)  # Horovod's subclass uses that name for gradients
-    if supervisor is not None:
-        supervisor.common_model.note_equal()
     # timm's Lookahead would pull each worker back toward its own slow weights.
     for parameter, state in workers.engine.state.items():
         if isinstance(state, dict) and "lookahead_slow_buff" in state:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 
-from consensus_opt.patching import instances
+from consensus_opt.patching import instances, patched, wrap
 
 
 class ScriptLosses:
@@ -18,15 +18,26 @@ class ScriptLosses:
     def __init__(self) -> None:
         self._scalers: list[GradScaler] | None = None  # None while no records want the losses
         self._latest: Tensor | None = None
+        self._is_in_backward = False
 
     def follow(self, optimizer: Any) -> None:
         """Give this ConsensusOptimizer a loss before each step, if its records need one."""
         if optimizer.method.pushes and optimizer.workers.monitor.sinks:
+            if self._scalers is None:
+                wrap(torch.autograd, "backward", self.backward)
             self._scalers = [each for each in instances(GradScaler) if each.is_enabled()]
             optimizer.register_step_pre_hook(self._before_step)
 
+    def backward(self, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Surround a backward pass. Only the outermost one has the script's loss."""
+        if self._is_in_backward or torch.compiler.is_dynamo_compiling():
+            return original(*args, **kwargs)
+        self._note(args[0] if args else None)
+        with patched(self, _is_in_backward=True):
+            return original(*args, **kwargs)
+
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def note(self, differentiated: object) -> None:
+    def _note(self, differentiated: object) -> None:
         """Take note of the first argument of a backward pass, and undo its loss scale."""
         if self._scalers is None or not isinstance(differentiated, Tensor):
             return

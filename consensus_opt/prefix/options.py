@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from consensus_opt.methods import Method
 from consensus_opt.methods.description import calls, reading
 from consensus_opt.methods.recipes import quantized_gradients
+from consensus_opt.prefix.streaming import in_place_of_streaming
 
 
 @dataclass(frozen=True)
@@ -25,6 +26,7 @@ class Options:
         to_plain: Whether the job only converts its checkpoint for plain DeepSpeed.
         may_change: Whether the script can call ``set_method()``, as it can through our classes.
         keep_workers: The folder for the workers' last weights, if it is given.
+        streaming: The method of streaming that was named, if ``method`` stands in for it.
     """
 
     text: str
@@ -35,6 +37,7 @@ class Options:
     to_plain: bool = False
     may_change: bool = False
     keep_workers: str | None = None
+    streaming: Method | None = None
 
     @classmethod
     def parse(cls, text: str) -> Options:
@@ -44,10 +47,11 @@ class Options:
         keep_workers = _decoded(values.get("keep-workers", ""))
         if keep_workers:
             values["keep-workers"] = "yes"  # all ranks take part, but their folders may differ
-        method = quantized_gradients()
+        named = quantized_gradients()
         if "method" in values:
-            method = read_method(_decoded(values["method"]))
-            values["method"] = calls.as_call(method)  # nodes may spell the same method differently
+            named = read_method(_decoded(values["method"]))
+            values["method"] = calls.as_call(named)  # nodes may spell the same method differently
+        method = in_place_of_streaming(named)
         if values.get("check-identical") == "no" and method.keeps_workers_identical:
             method = replace(method, check_identical=False)
         size = values["replica-size"]
@@ -59,13 +63,19 @@ class Options:
             records=records or None,
             to_plain="to-plain" in values,
             keep_workers=keep_workers or None,
+            streaming=named if method.name != named.name else None,
         )
 
     @property
     def has_local_steps(self) -> bool:
         """Whether the method lets the workers differ, or may change to one that does."""
-        may_change = self.may_change or self.method.auto is not None
-        return may_change or not self.method.keeps_workers_identical
+        return self.may_change or not self.method.keeps_workers_identical
+
+    @property
+    def names_method(self) -> bool:
+        """Whether the user has asked for more than quantized gradients."""
+        is_quantized = self.method.name == "quantized_gradients" and self.method.auto is None
+        return self.may_change or not is_quantized
 
 
 def _decoded(digits: str) -> str:

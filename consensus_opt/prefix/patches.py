@@ -18,7 +18,7 @@ from consensus_opt.advice import UNDER_PREFIX
 from consensus_opt.elastic.node import refuse
 from consensus_opt.elastic.store import STORE
 from consensus_opt.optimizer.connection import Connection
-from consensus_opt.prefix import ddp, deepspeed, fsdp, horovod, script_calls
+from consensus_opt.prefix import ddp, deepspeed, fsdp, horovod, parameter_keys, script_calls
 from consensus_opt.prefix.ddp.optimizer import adopt
 from consensus_opt.prefix.deepspeed import env_file
 from consensus_opt.prefix.frameworks import huggingface, lightning
@@ -76,7 +76,8 @@ def job_of_process() -> PrefixedJob:
 def patch_ddp(job: PrefixedJob) -> ddp.Wrappers:
     """Install the patches that all methods need under DDP, and those of the frameworks."""
     # This comes first, so that it sees only what the other patches let through.
-    script_calls.install(job.script.note_collective)
+    script_calls.install()
+    parameter_keys.install()
     huggingface.install(job)
     lightning.install(job)
     return ddp.install(job)
@@ -126,7 +127,7 @@ def _report_unhandled(job: PrefixedJob, have_stepped: set[int], optimizer: Any, 
 
 def _reason(job: PrefixedJob, optimizer: Any) -> str:
     if job.has_unreported_subgroup:
-        return "over a sub-group of the ranks" if job.options.has_local_steps else _SUBGROUP
+        return "over a sub-group of the ranks" if job.options.names_method else _SUBGROUP
     if place().size == 1:
         return "in a job of one process; start several, as with torchrun"
     if any(map(_is_sharded, Engine(optimizer).parameters())):

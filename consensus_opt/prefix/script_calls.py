@@ -3,7 +3,7 @@
 A script that reduces its loss in each step waits for a slow machine there, and not in our rounds.
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from inspect import Signature, signature
 from typing import Any
@@ -24,15 +24,12 @@ _OF_TORCH = (
     *("all_reduce", "all_gather", "all_gather_single", "broadcast", "reduce", "gather", "barrier"),
     *("reduce_scatter", "reduce_scatter_single", "all_to_all", "all_to_all_single"),
 )
-_TRANSFERS = "broadcast", "reduce", "all_gather"
-"""Calls that begin so may share an update. An all-reduce gives each rank the whole result."""
 _SCATTERED = "input", "input_list", "input_tensor_list"
 _OF_HOROVOD = "allreduce", "allreduce_", "allgather", "allgather_object", "broadcast", "barrier"
-type _Note = Callable[[list[Any], Collection[int]], None]
 
 
-def install(note_transfer: _Note) -> None:
-    """Patch torch.distributed and Horovod, and report the arguments and ranks of transfers.
+def install() -> None:
+    """Patch torch.distributed and Horovod.
 
     torch's collectives are closures around the real function, and we wrap that one. So a script may
     have imported them by name, and the compiler still recognizes them.
@@ -41,23 +38,19 @@ def install(note_transfer: _Note) -> None:
     for name in _OF_TORCH:
         function = getattr(distributed_c10d, name)
         for cell in function.__closure__:
-            wrap(cell, "cell_contents", partial(_call, note_transfer, name, signature(function)))
+            wrap(cell, "cell_contents", partial(_call, name, signature(function)))
     wrap(dist, "_broadcast_coalesced", _broadcast_for_ddp)
     after_import("horovod.torch", _patch_horovod)
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
-def _call(
-    note: _Note, name: str, names: Signature, original: Any, /, *args: Any, **kwargs: Any
-) -> Any:
+def _call(name: str, names: Signature, original: Any, /, *args: Any, **kwargs: Any) -> Any:
     given = names.bind(*args, **kwargs).arguments
     group: Any = given.get("group") or dist.group.WORLD
     ranks = distributed_c10d._world.pg_group_ranks.get(group)
     if ranks is None or process_groups.is_own(group):
         return original(*args, **kwargs)
     _count(ranks, _bytes_of(name, given, ranks))
-    if name.startswith(_TRANSFERS):
-        note(list(given.values()), ranks)
     if given.get("async_op") or len(ranks) < dist.get_world_size():
         return original(*args, **kwargs)
     with waiting_in_script():

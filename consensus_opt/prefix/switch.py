@@ -6,6 +6,7 @@ it is. Its optimizers are adopted ahead of their first step, because the script 
 
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from numbers import Integral
 from typing import Any
 
@@ -24,6 +25,7 @@ from consensus_opt.prefix.hidden_optimizer import STEPS, HiddenOptimizer, patch_
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.models import find_model
 from consensus_opt.prefix.options import Options
+from consensus_opt.prefix.streaming import in_place_of_streaming
 from consensus_opt.rounds.broadcast import Broadcast
 from consensus_opt.rounds.engine import Engine
 lazy from consensus_opt.prefix.deepspeed import engines
@@ -49,7 +51,8 @@ def _options(method: Method, consensus: Mapping[str, Any], may_change: bool) -> 
     if size is not None:
         size = ranks_per_worker(size, ranks, 'consensus={"replica_size": {}}')
     text = f"replica-size={size},method={as_call(method)},total-steps={steps}"
-    return Options(text, method, size, steps, records=None, may_change=may_change)
+    options = Options(text, in_place_of_streaming(method), size, steps, None, may_change=may_change)
+    return options if options.method is method else replace(options, streaming=method)
 
 
 class JobOfClass(PrefixedJob):
@@ -63,9 +66,9 @@ class JobOfClass(PrefixedJob):
     def __init__(self, method: Method | None, consensus: Mapping[str, Any]) -> None:
         self._of_process = process = patches.job_of_process()
         options = _options(method or process.options.method, consensus, may_change=True)
-        super().__init__(options, process.script)
+        self._method = method and options.method
+        super().__init__(options, process)
         self.is_on = True
-        self._method = method
         further = {name: value for name, value in consensus.items() if name != "replica_size"}
         self._arguments: dict[str, Any] = {"broadcast": Broadcast.DEFAULT} | further
         self._wrappers = patches.patch_ddp(process)
@@ -118,6 +121,6 @@ class JobOfClass(PrefixedJob):
     def begin_loop(self, done: int, total: float) -> None:
         """Set ``total_steps`` at once, because a callback may change to a method that needs it."""
         super().begin_loop(done, total)
-        for optimizer in list(self.followers):
+        for optimizer in list(self.supervisors):
             if (last_step := self.training.last_step(optimizer)) is not None:
                 optimizer.total_steps = last_step

@@ -13,7 +13,7 @@ from consensus_opt.advice import advice, as_flag
 from consensus_opt.compression.parameters import model_compressor
 from consensus_opt.methods import Method
 from consensus_opt.rounds.agreement.handshake import describe
-from consensus_opt.rounds.common_values import LatestMean
+from consensus_opt.rounds.latest_mean import LatestMean
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.guard import Guard
 from consensus_opt.rounds.monitoring.diagnostics import Diagnostics

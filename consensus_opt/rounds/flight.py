@@ -63,9 +63,9 @@ class Flight:
         self._holds_result = write_back.in_background and holds_result
         self._only_sends = self._holds_result and not write_back.adds_differences
         self._stage(is_hard)
-        self._kept_mean = context.latest_mean.of(context.method, x)
-        self._mean = None if self.gives_average or write_back.adds_differences else self._kept_mean
-        if self._mean is not None and write_back.in_background:  # a script may read the kept one
+        self._kept_mean = context.latest_mean.buffer_for(context.method, x)
+        self._mean = None if self.gives_average else self._kept_mean
+        if self._mean is not None and write_back.in_background:  # the last one may be unread
             self._mean = write_back.scratch.get("mean", x)
         self._compressors_before = plan.compressors  # a ModelCompressor changes only in apply()
         if self._of_buckets and write_back.in_background and not self._holds_result:
@@ -238,16 +238,16 @@ class Flight:
         self.bytes_sent -= self.context.traffic()[0]
         with self.write_back.applying(parameters, self._finish):
             yield
-            self._keep_mean(parameters)
+            self._keep_mean()
         self.bytes_sent += self.context.traffic()[0]
         parameters.store()
 
-    def _keep_mean(self, parameters: Buckets) -> None:
+    def _keep_mean(self) -> None:
         if self._kept_mean is None:
             return
-        self.context.latest_mean.clock = self.plan.clock - self.context.method.mix_first
+        self.context.latest_mean.unread = self._kept_mean
         if self._mean is None:
-            self.write_back.copy_mean(parameters, self._kept_mean)
+            self._kept_mean.copy_(self.write_back.x)
         elif self._mean is not self._kept_mean:
             self._kept_mean.copy_(self._mean)
 

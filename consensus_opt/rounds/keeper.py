@@ -20,7 +20,6 @@ from consensus_opt.rounds.agreement.agree import Checks
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.broadcast import Broadcast
 from consensus_opt.rounds.buffers import BufferStore
-from consensus_opt.rounds.common_values import CommonValues
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions import control_variates
 from consensus_opt.rounds.extensions.extension import Step
@@ -171,7 +170,7 @@ class Keeper(ABC):
         If ``is_named``, saved state names the method from now on.
         """
         old.context.transport.agreed = None
-        old.context.latest_mean.reset(old.state.clock)
+        old.context.latest_mean.reset()
         old.context.timer.computation = None
         old.context.timer.is_exposure_due = False
         own = self.context
@@ -253,10 +252,6 @@ class Keeper(ABC):
         """Take note that all workers have the same gradients in the next step, and rightly so."""
         self.context.diagnostics.gradients.skips_next = True
         self.monitor.excuses_next_step = True
-
-    def common_values(self) -> CommonValues:
-        """Return what all workers have in common while their own parameters differ."""
-        return CommonValues(self.context.participants(self.state.moved).x, lambda: None)
 
     def apply_flight(self, before_step: bool = False) -> None:
         """Apply the round in flight now, if there is one; a collective call."""

@@ -34,7 +34,6 @@ from consensus_opt.rounds import statistics
 from consensus_opt.rounds.agreement.agree import Deferred, Start
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.buffers import BufferStore
-from consensus_opt.rounds.common_values import CommonValues
 from consensus_opt.rounds.extensions import extensions_of
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.flight import Flight
@@ -169,13 +168,12 @@ class Rounds(Keeper):
         self.monitor.start(context, self.state)
         if context.diagnostics.watched is not None:
             context.diagnostics.watch(context.participants(self.state.moved).x.rows)
-        context.latest_mean.reset(self.state.clock)
+        context.latest_mean.reset()
         if context.times_link:
             context.timer.computation = Computation()
-        if (method.keeps or context.latest_mean.is_wanted) and context.has_peers:
+        if method.keeps and context.has_peers:
             x = context.participants(self.state.moved).x
             x.load()
-            context.latest_mean.of(method, x)
             for name in method.keeps:
                 self.state.buffers.get(name, x)
 
@@ -255,11 +253,7 @@ class Rounds(Keeper):
         context = self.context
         self._backups = []
         self.state, flight.write_back.gate = feedback.observe(context, self.state, flight.plan)
-        with (
-            context.latest_mean.around_round(),
-            self.workers.applying(flight.context.transport),
-            flight.applying(),
-        ):
+        with self.workers.applying(flight.context.transport), flight.applying():
             for extension in self._extensions:
                 result = flight.write_back.x
                 self.assign(**extension.after_round(context, self.state, flight.plan, result))
@@ -392,13 +386,6 @@ class Rounds(Keeper):
         if self._flight is not None:
             with self.workers.applying(self._flight.context.transport):
                 self._flight.gather_in_node()
-
-    def common_values(self) -> CommonValues:
-        context = self.context
-        x = context.participants(self.state.moved).x
-        return context.latest_mean.common_values(
-            context.method, x, self.state.model_compressor, self.state.clock, self._has_stepped
-        )
 
     # ------------------------------------------------------------------ other weights
 

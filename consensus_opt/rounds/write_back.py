@@ -83,10 +83,6 @@ class WriteBack:
         yield
         self._update(parameters)
 
-    def copy_mean(self, parameters: Buckets, out: Buckets) -> None:
-        """Inside of ``applying``, copy the mean that the round has computed."""
-        out.copy_(self.x)
-
     def _update(self, parameters: Buckets) -> None:
         """Write the result, unless it was computed in place."""
 
@@ -187,14 +183,6 @@ class AddDifference(WriteBack):
                 transport.share(values, differences)[2].mul_(self.gate.to(values.device))
             self.gate = None
         super().gather_in_node(transport)
-
-    def copy_mean(self, parameters: Buckets, out: Buckets) -> None:
-        """Add the differences to what was sent; the workers' sums differ by a rounding error."""
-        own = self._part.of(parameters).views
-        buckets = zip(own, self._part.of(out).views, self._differences.views, strict=True)
-        for views, means, difference in buckets:
-            sent = torch.cat(views, -1).to(difference.dtype).to(views[0].dtype)
-            torch._foreach_copy_(means, _split_like(views, sent.add_(difference)))
 
     def _update(self, parameters: Buckets) -> None:
         if self.gate is not None:

@@ -146,21 +146,6 @@ def norms(tensors: Sequence[Tensor], order: float = 2) -> Tensor:
     return torch.stack(found)
 
 
-def clear_unless(is_kept: Tensor, tensors: Sequence[Tensor]) -> None:
-    """Set tensors to zero unless a flag on their device is set, which the host does not wait for.
-
-    Multiplying a NaN by 0 would keep it, so this multiplies the bits.
-    """
-    if is_kept.is_cpu and is_kept:
-        return
-    kinds: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
-    for tensor in tensors:
-        bits = bits_of(tensor.detach())
-        kinds.setdefault((bits.device, bits.dtype), []).append(bits)
-    for (device, dtype), views in kinds.items():
-        torch._foreach_mul_(views, is_kept.to(device, dtype))
-
-
 def bits_of(tensor: Tensor) -> Tensor:
     """Return a view of a tensor's values as integers."""
     real = torch.view_as_real(tensor) if tensor.is_complex() else tensor

@@ -11,6 +11,7 @@ Every other name is DeepSpeed's own, so that one changed import is enough.
 
 import importlib
 from collections.abc import Callable
+from collections.abc import Callable
 from typing import Any
 from warnings import warn
 
@@ -26,6 +27,7 @@ from consensus_opt.integrations.deepspeed.checkpoints.saved_mean import (
     mean_state_dict as mean_state_dict,
 )
 from consensus_opt.integrations.deepspeed.needs import Needs, needs_of
+from consensus_opt.methods import Method
 from consensus_opt.integrations.deepspeed.optimizer import EngineOptimizer as EngineOptimizer
 from consensus_opt.integrations.deepspeed.replica import Replica
 from consensus_opt.optimizer.schedulers import scheduled_steps
@@ -73,10 +75,16 @@ def initialize(
     return start(dict(locals()))
 
 
-def start(arguments: dict[str, Any], *, _is_scripts_own: bool = True) -> tuple[Any, Any, Any, Any]:
+def start(
+    arguments: dict[str, Any],
+    *,
+    choose: Callable[[Method, dict[str, Any], dict[str, Any]], Method] | None = None,
+    _is_scripts_own: bool = True,
+) -> tuple[Any, Any, Any, Any]:
     """Run ``initialize`` with its arguments by name; DeepSpeed's own is redirected here.
 
-    ``_is_scripts_own`` is False if ``consensus-opt run`` has added the block.
+    ``choose`` gets the block's method, the arguments and the configuration, and returns the method
+    to take. ``_is_scripts_own`` is False if ``consensus-opt run`` has added the block.
     """
     library.import_deepspeed()
     config = block.read_config(arguments)
@@ -93,6 +101,7 @@ def start(arguments: dict[str, Any], *, _is_scripts_own: bool = True) -> tuple[A
     library.check_version()
     method, options = block.consensus(config)
     arguments = _checked(arguments, config)
+    method = method if choose is None else choose(method, arguments, config)
     needs = needs_of(method)
     needs.check(config, arguments["model"])
     carried = own_saves.take_carried(arguments["optimizer"])

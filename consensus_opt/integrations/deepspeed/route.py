@@ -82,26 +82,6 @@ class DeepSpeedRoute(Route):
         found += [each for shard in shards for each in shard if each is not None]
         return [*found, *getattr(zero, "fp32_groups_gradients_flat", ())]
 
-    def after_clearing(self) -> None:
-        """Correct what an offloading optimizer has noted of the gradients in the backward pass."""
-        zero = self._engine.optimizer
-        norms = getattr(zero, "norm_for_param_grads", {})
-        if norms:
-            finite = torch.stack(list(norms.values())).nan_to_num_(0.0, 0.0, 0.0)
-            norms.update(zip(norms, finite.unbind(), strict=True))
-            zero.local_overflow = False
-
-    def skip_update(self) -> bool:
-        """Cause an overflow. An engine that looks for none takes its step without gradients."""
-        zero = self._engine.optimizer
-        checks_overflow = self._engine.fp16_enabled() or getattr(zero, "check_grad_overflow", False)
-        for gradient in self.gradients(p for group in zero.param_groups for p in group["params"]):
-            gradient.detach().fill_(torch.nan if checks_overflow else 0.0)
-        self.after_clearing()
-        if checks_overflow and hasattr(zero, "local_overflow"):
-            zero.local_overflow = True
-        return True
-
     def end_first_step(self) -> bool:
         return self._averager is None or self._averager.has_run
 

@@ -50,8 +50,8 @@ class MeanModel:
             permanent. An engine with master weights updates them there.
         other_buffers: Whether the buffers that are no running statistics get their "mean", the
             values of "rank 0", or stay "local".
-        set_aside: By ``id``, this worker's own values of the tensors that hold the common model
-            of ``consensus-opt run`` at present.
+        set_aside: Returns by ``id`` this worker's own values of the tensors that hold the common
+            model of ``consensus-opt run`` at present.
     """
 
     _may_estimate = True
@@ -65,7 +65,7 @@ class MeanModel:
         self._evaluation = ExitStack()
         self.around: Callable[[bool], AbstractContextManager[Any]] = nullcontext
         self.other_buffers: Literal["mean", "rank 0", "local"] = "mean"
-        self.set_aside: Mapping[int, Tensor] = {}
+        self.set_aside: Callable[[], Mapping[int, Tensor]] = dict
 
     def exactly(self) -> AbstractContextManager[None]:
         """Return a block in which the mean is formed in full precision, whatever the method."""

@@ -5,7 +5,6 @@ DDP. So each new DDP gets ours at once, and later registrations are redirected t
 bucket arrives, our hook chooses how to average over all ranks.
 """
 
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from inspect import signature
@@ -18,13 +17,12 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt.autotune.survey import small_probe
 from consensus_opt.backends.ddp_hook import HOOKS, DDPHook, find_hook
-from consensus_opt.gradient_sync.ddp import BucketHook
 from consensus_opt.gradient_sync.hook import QuantizedState, connected_state, quantized_hook
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import patched, wrap
-from consensus_opt.prefix.ddp.start import first_gradients, unequal
-from consensus_opt.prefix.guarantees.obstacles import UNAVERAGED, UnaveragedParameters
-from consensus_opt.prefix.job import PrefixedJob
+from consensus_opt.prefix.ddp.start import unequal
+from consensus_opt.prefix.local_steps.obstacles import UNAVERAGED, UnaveragedParameters
+from consensus_opt.prefix.job import PrefixedJob, times_link
 from consensus_opt.prefix.options import Options
 from consensus_opt.prefix.parameter_keys import by_parameter
 
@@ -57,21 +55,18 @@ class PrefixedHook(DDPHook):
 
     Attributes:
         have_met: Whether the construction of the DDP has synchronized the ranks.
-        began: The host's time at the end of that construction.
         is_adopted: Whether its setting is that of a hidden optimizer.
     """
 
     def __init__(self, wrappers: Wrappers, ddp: DDP, have_met: bool) -> None:
         super().__init__(ddp)
         self.have_met = have_met
-        self.began = time.perf_counter()
         self.is_adopted = False
         self._has_request = False
         self._wrappers = wrappers
         self._requested = _CommHook(None, _ALL_REDUCE)
         self._chosen: _CommHook | None = None
         self._chosen_for: Options | None = None  # set while it waits for a hidden optimizer
-        self._first_gradients: BucketHook | None = None
         self._quantized: QuantizedState | None = None
         self._residuals: dict[str, Any] | None = None
         self._unaveraged = UnaveragedParameters(ddp._module_parameters)
@@ -121,8 +116,6 @@ class PrefixedHook(DDPHook):
 
     def _apply(self) -> None:
         super()._apply()
-        if self._first_gradients is not None:
-            self._forget_choice()
         if Connection.is_in_use:  # the setting comes from an optimizer of the script's own
             self._wrappers.job.yield_to_script()
 
@@ -139,14 +132,11 @@ class PrefixedHook(DDPHook):
     def _forget_choice(self) -> None:
         """Choose again at the next bucket; all ranks do so between the same two backward passes."""
         self._chosen = None
-        if self._first_gradients is not None:
-            self._first_gradients.exchange.close()
-            self._first_gradients = None
 
     def _look_for_training(self, job: PrefixedJob) -> None:
         """While no optimizer has come, fall back if the parameters train without one."""
         if job.options.has_local_steps and not Connection.is_in_use:
-            self._unaveraged.compare(needs_gradient=False)
+            self._unaveraged.compare()
             if self._unaveraged.are_trained:
                 job.fall_back(UNAVERAGED)
         if job.options is not self._chosen_for:
@@ -167,21 +157,17 @@ class PrefixedHook(DDPHook):
         if job.options.has_local_steps:  # until a hidden optimizer routes the DDP
             job.awaits_optimizer = True
             self._chosen_for = job.options
-            auto = job.options.method.auto
-            if not (job.options.method.follows_link or auto):
-                return self._requested
-            replica_size = job.agree_on_replica_size(self.have_met)
-            is_link_unknown = auto is not None and auto.link is None
-            self._first_gradients = first_gradients(self.ddp(), replica_size, is_link_unknown)
-            return _CommHook(self._first_gradients, BucketHook.average)
+            return self._requested
         job.is_handled = True
+        job.announce_stand_in()
         replica_size = job.agree_on_replica_size(self.have_met)
         quantized = connected_state(self.ddp(), job.options.method, replica_size, job.sinks())
         self._quantized = quantized
         self.load_residuals(self._residuals)
         self._residuals = None
         connection = quantized._connection
-        connection.log.bandwidth = small_probe(connection, self.ddp()._module_parameters)
+        if not times_link(job.options.method):
+            connection.log.bandwidth = small_probe(connection, self.ddp()._module_parameters)
         return _CommHook(quantized, quantized_hook)
 
 

@@ -4,7 +4,6 @@ A DDP averages over all ranks until a hidden optimizer steps its parameters. So 
 one all-reduce, but a script whose updates we cannot take over never trains without any averaging.
 """
 
-import time
 from collections.abc import Callable
 from typing import Any, cast
 from weakref import WeakKeyDictionary
@@ -20,7 +19,7 @@ from consensus_opt.errors import seconds
 from consensus_opt.gradient_sync.ddp import BucketHook
 from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.prefix.ddp import PrefixedHook, Wrappers, holding
-from consensus_opt.prefix.guarantees.obstacles import JOINS, SHARES_PARAMETERS
+from consensus_opt.prefix.local_steps.obstacles import JOINS, SHARES_PARAMETERS
 from consensus_opt.prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.models import find_model
@@ -174,9 +173,7 @@ class OptimizerOfDDP(HiddenOptimizer):
         model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
         engine = _Engine(optimizer, wrappers, workers.group if workers else None)
         options = {"model": model, "transport": transport, "engine": engine} | options
-        elapsed = time.perf_counter() - min(each.began for each in found)
         super().__init__(job, optimizer, job.given_method, **options)
-        self.workers.monitor.began -= elapsed  # the first pass has preceded this optimizer
         self._wrappers = wrappers
         self._constructions = wrappers.constructions
         self._route = cast(_Route, self.workers.keeper.route)
@@ -190,8 +187,7 @@ class OptimizerOfDDP(HiddenOptimizer):
             found = holding(workers.engine.parameters())
             rebuilt = [each for each in found if each not in self._route.hooks]
             self._route.add(rebuilt)
-            if rebuilt:  # its constructor has given all workers the weights of rank 0
+            if rebuilt:
                 self.models.extend(each for each in _modules(rebuilt) if each not in self.models)
                 workers.context.inventory.keep_local([])  # it may hold more parameters now
-                self.reset_memory()
                 workers.keeper.expect_averaged_gradients()

@@ -1,8 +1,4 @@
-"""Spares a slow link the two copies of the model with which DistributedDataParallel starts.
-
-Its constructor broadcasts the weights, and it averages the gradients of the first step, which comes
-before a hidden optimizer can take over.
-"""
+"""Spares a slow link the broadcast of the model with which DistributedDataParallel starts."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -11,14 +7,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from consensus_opt.backends.ddp import between_workers
-from consensus_opt.backends.replica_size import ReplicaSize
-from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.compression.checksums import checksum
-from consensus_opt.gradient_sync.ddp import BucketHook
-from consensus_opt.gradient_sync.exchange import FRUGAL_PASSES
-from consensus_opt.gradient_sync.exchanges import exchange_for
-from consensus_opt.methods.recipes import quantized_gradients
 from consensus_opt.transports.tensors import can_be_averaged
 
 
@@ -37,13 +26,3 @@ def unequal(tensors: Sequence[Tensor], group: Any, device: Any = None) -> list[T
 
 def _can_be_compared(tensor: Tensor) -> bool:
     return can_be_averaged(tensor) and not (tensor.is_meta or hasattr(tensor, "placements"))
-
-
-def first_gradients(ddp: Any, replica_size: ReplicaSize, is_frugal: bool) -> BucketHook:
-    """Return a hook that averages buckets as ``quantized_gradients()`` does; collective."""
-    exchange = exchange_for(quantized_gradients())
-    values = sum(each.numel() for each in ddp._module_parameters if each.requires_grad)
-    exchange.frugal_values = FRUGAL_PASSES * values if is_frugal else 0
-    exchange.connect(between_workers(replica_size, None) or TorchTransport())
-    exchange.open()
-    return BucketHook(ddp, exchange)

@@ -6,14 +6,15 @@ from typing import Any
 
 from consensus_opt.integrations.autopatch import block
 from consensus_opt.patching import wrap_after_import
-from consensus_opt.prefix.guarantees.obstacles import READS_MASTERS
 from consensus_opt.prefix.job import PrefixedJob
+from consensus_opt.prefix.local_steps.obstacles import READS_MASTERS, refusal
+from consensus_opt.prefix.local_steps.supervisor import SUPERVISORS
 
 
 def install(job: PrefixedJob) -> None:
     """Handle the calls of that function, which importing the package has wrapped."""
     block.handler = partial(_initialize, job)
-    wrap_after_import("deepspeed.utils", "safe_get_full_fp32_param", partial(_read_masters, job))
+    wrap_after_import("deepspeed.utils", "safe_get_full_fp32_param", _read_masters)
 
 
 def _initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
@@ -23,8 +24,10 @@ def _initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[],
     return initialize(job, arguments, plain)
 
 
-def _read_masters(job: PrefixedJob, original: Any, param: Any) -> Any:
+def _read_masters(original: Any, param: Any) -> Any:
     """The common model takes the place of the model's weights, and not of their masters."""
-    for each in list(job.script.common_models):
-        each.obstacle = READS_MASTERS
+    for each in list(SUPERVISORS):
+        is_own = any(param is weight for weight in each.optimizer.workers.engine.weights())
+        if is_own and each.common_model.set_aside():
+            raise refusal(each.optimizer.workers, READS_MASTERS)
     return original(param)

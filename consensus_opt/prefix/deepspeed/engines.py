@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import torch.distributed as dist
@@ -14,11 +14,12 @@ from consensus_opt.integrations.deepspeed import consensus_of, start
 from consensus_opt.integrations.deepspeed.library import check_version, init_distributed
 from consensus_opt.methods import Method
 from consensus_opt.optimizer.connection import Connection
+from consensus_opt.patching import wrap
+from consensus_opt.prefix import streaming
 from consensus_opt.prefix.deepspeed.memory import choose_workers
-from consensus_opt.prefix.deepspeed.norm import EngineNorm
-from consensus_opt.prefix.deepspeed.weights import register_load_hook, supervise_engine, weights_of
-from consensus_opt.prefix.hidden_optimizer import patch_for_local_steps
+from consensus_opt.prefix.deepspeed.weights import weights_of
 from consensus_opt.prefix.job import PrefixedJob
+from consensus_opt.prefix.notices import say_on_rank_0
 
 
 def initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
@@ -34,12 +35,14 @@ def initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[], 
     init_distributed(arguments)
     replica_size = job.agree_on_replica_size(have_met=False)
     if has_block:
-        result = start(arguments)
+        result = start_with_block(arguments)
         follow_block(job, _job_of_blocks(job), result[0])
         return result
     if dist.get_world_size() == 1:
         return plain()
     size = ranks_per_worker(replica_size, dist.get_world_size())
+    if job.options.streaming and (obstacle := _obstacle(job.options.method, arguments, config)):
+        job.keep_streaming(obstacle)
     try:
         _check(arguments, config, job.options.method)
         workers = choose_workers(job.options, arguments, config, size)
@@ -57,17 +60,57 @@ def initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[], 
     return result
 
 
+def start_with_block(arguments: dict[str, Any], _: object = None) -> Any:
+    """Create an engine from the user's block, in which streaming selects low-rank gradients."""
+    return start(arguments, choose=_in_place_of_streaming)
+
+
+def _in_place_of_streaming(
+    named: Method, arguments: dict[str, Any], config: dict[str, Any]
+) -> Method:
+    method = streaming.in_place_of_streaming(named)
+    if method is named:
+        return named
+    init_distributed(arguments)  # only rank 0 writes the line
+    if obstacle := _obstacle(method, arguments, config):
+        say_on_rank_0(streaming.notice_of_obstacle(named, obstacle))
+        return named
+    say_on_rank_0(streaming.notice_of_choice(named))
+    return method
+
+
+def _obstacle(method: Method, arguments: dict[str, Any], config: dict[str, Any]) -> str:
+    """Return what keeps an engine from a method with identical workers, if anything does."""
+    try:
+        configuration.check_quantized(config, arguments["model"], method)
+        configuration.check_exchange(config, arguments["model"])
+    except ValueError as error:
+        return str(error).partition("combined with ")[2].partition(";")[0]
+    return ""
+
+
 def _follow(job: PrefixedJob, engine: Any) -> None:
-    """Keep the job's guarantees for an engine that has a method; collective."""
+    """Apply the job's options to an engine that has a method; collective."""
     optimizer = consensus_of(engine)
-    if job.options.has_local_steps:
-        EngineNorm(engine, optimizer)
-    job.follow(
-        optimizer,
-        weights=weights_of(engine, optimizer),
-        on_supervised=lambda: supervise_engine(engine, job.script),
-        register_load_hook=lambda hook: register_load_hook(engine, job.script, hook),
-    )
+    job.follow(optimizer, weights_of(engine, optimizer))
+    wrap(engine, "backward", job.losses.backward)
+    wrap(engine, "save_checkpoint", partial(_save, optimizer))
+    wrap(engine, "load_checkpoint", partial(_load, optimizer))
+
+
+def _save(optimizer: Any, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """A checkpoint holds all workers, so that the job resumes exactly."""
+    with optimizer.workers.own_weights():
+        return original(*args, **kwargs)
+
+
+def _load(optimizer: Any, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """The script may evaluate at once, so it gets the mean of the workers that it has loaded."""
+    with optimizer.workers.own_weights():
+        result = original(*args, **kwargs)
+        optimizer._changes.unite()
+    optimizer.workers.after_loading()
+    return result
 
 
 def follow_block(process: PrefixedJob, job: PrefixedJob, engine: Any) -> None:
@@ -85,8 +128,8 @@ def follow_block(process: PrefixedJob, job: PrefixedJob, engine: Any) -> None:
 @cache
 def _job_of_blocks(process: PrefixedJob) -> PrefixedJob:
     """Return the job of the engines that the script itself makes with a block."""
-    patch_for_local_steps(process)
-    return PrefixedJob(replace(process.options, records=None, may_change=True), process.script)
+    options = replace(process.options, records=None, may_change=True, streaming=None)
+    return PrefixedJob(options, process)
 
 
 def _check(arguments: dict[str, Any], config: dict[str, Any], method: Method) -> None:

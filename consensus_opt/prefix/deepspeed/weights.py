@@ -5,19 +5,15 @@ itself converts them: for a moment the masters point to the common values, and i
 weights. At ZeRO stages 1 and 2 that is a collective call of a worker's ranks.
 """
 
-from collections.abc import Callable
-from functools import cache
 from typing import Any
 from weakref import ref
 
 import torch
 from torch import Tensor
-lazy from deepspeed import zero
 
-from consensus_opt.patching import patched, wrap
-from consensus_opt.prefix.guarantees.script import ScriptHooks
-from consensus_opt.prefix.guarantees.weights import Weights, storage_of
-from consensus_opt.prefix.guarantees.writes import shares_memory
+from consensus_opt.integrations.deepspeed.storage import ShardedWeights
+from consensus_opt.patching import patched
+from consensus_opt.prefix.local_steps.weights import Weights, storage_of
 from consensus_opt.transports.buckets import Buckets
 
 
@@ -34,24 +30,19 @@ class _DerivedWeights(Weights):
         super().__init__(optimizer.models)
         self._masters = ref(optimizer.inner)
         self._is_stage_3 = engine.zero_optimization_stage() == 3
-        self.has_whole_tensors = not self._is_stage_3
-        self.needs_all_shards = optimizer.workers.shards.size > 1 and not self._is_stage_3
+        if self._is_stage_3:
+            self._storage = ShardedWeights(engine.optimizer)
         trained = (each for each in engine.module.parameters() if each.requires_grad)
         weights = (getattr(each, "ds_tensor", each) for each in trained)
         self._shared = _masters_that_are_weights(engine.optimizer) if self._is_stage_3 else []
-        derived = (w for w in weights if not any(shares_memory(w, m) for m in self._shared))
+        derived = (w for w in weights if not any(_lies_in(w, m) for m in self._shared))
         self._tensors: list[Tensor] = [*self._shared, *derived]
 
     def tensors(self, x: Buckets) -> list[Tensor]:
         return self._tensors
 
-    def extra_bytes(self, x: Buckets) -> int:
-        return 2 * sum(each.nbytes for each in self._tensors)
-
     def convert(self, x: Buckets, rows: list[Tensor]) -> list[Tensor]:
-        masters = self._masters()
-        if masters is None:
-            return []
+        masters: Any = self._masters()
         places = list(map(storage_of, self._tensors))
         own = [each.clone() for each in places]
         own_masters = [each.data for each in x.tensors]
@@ -67,11 +58,10 @@ class _DerivedWeights(Weights):
             for master, values in zip(x.tensors, own_masters, strict=True):
                 master.data = values
             torch._foreach_copy_(places, own)
-            self.refresh()
+            self.release()
 
-    def refresh(self) -> None:
+    def release(self) -> None:
         """At stage 3, gather the persistent parameters anew; collective over the worker."""
-        super().refresh()
         masters = self._masters()
         if self._is_stage_3 and masters is not None:
             masters.regather()
@@ -83,34 +73,5 @@ def _masters_that_are_weights(zero: Any) -> list[Tensor]:
     return [master for master, weights in pairs if master is weights]
 
 
-def supervise_engine(engine: Any, script: ScriptHooks) -> None:
-    """Tell the script's hooks of the engine's backward pass, its saves and its gathers."""
-    wrap(engine, "backward", script.backward)
-    # A checkpoint holds all workers, so that the job resumes exactly.
-    engine.save_checkpoint = script.own_weights()(engine.save_checkpoint)
-    if engine.zero_optimization_stage() == 3:
-        _follow_gathers(script)
-
-
-def register_load_hook(engine: Any, script: ScriptHooks, hook: Callable[[], None]) -> None:
-    """Call the hook whenever the engine has loaded the weights of all workers."""
-
-    def load(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        with script.own_weights():
-            result = original(*args, **kwargs)
-        hook()
-        return result
-
-    wrap(engine, "load_checkpoint", load)
-
-
-@cache
-def _follow_gathers(script: ScriptHooks) -> None:
-    """At stage 3, a script reads and exports its weights inside of ``GatheredParameters``."""
-
-    def enter(original: Callable[[Any], Any], block: Any) -> Any:
-        if block.enabled:
-            script.show(lambda each: not each.weights.has_whole_tensors)
-        return original(block)
-
-    wrap(zero.GatheredParameters, "__enter__", enter)
+def _lies_in(tensor: Tensor, whole: Tensor) -> bool:
+    return 0 <= tensor.data_ptr() - whole.data_ptr() < max(whole.nbytes, 1)

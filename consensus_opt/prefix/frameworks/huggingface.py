@@ -59,7 +59,7 @@ def _end_loop(job: PrefixedJob, original: Any, handler: Any, /, *args: Any, **kw
 
 
 def _evaluate(job: PrefixedJob, original: Any, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
-    job.serving(trainer.accelerator).evaluate()
+    job.serving(trainer.accelerator).training.take_mean()
     return original(trainer, *args, **kwargs)
 
 

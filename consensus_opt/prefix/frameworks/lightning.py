@@ -58,7 +58,7 @@ def _begin_loop(job: PrefixedJob, original: Any, strategy: Any) -> None:
 
 def _validate(job: PrefixedJob, original: Any, strategy: Any) -> None:
     if strategy.lightning_module.trainer.world_size > 1:  # rank 0 may run a Trainer of its own
-        job.serving(strategy).evaluate()
+        job.serving(strategy).training.take_mean()
     original(strategy)
 
 

@@ -8,7 +8,7 @@ With quantized gradients a file adds only a rank's residuals and buffers. It is 
 without any message, and may be missing: a script may save or load on rank 0 alone.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 from warnings import warn
@@ -24,6 +24,7 @@ from consensus_opt.prefix.ddp import PrefixedHook, holding
 from consensus_opt.prefix.frameworks import marks
 from consensus_opt.prefix.hidden_optimizer import STEPS
 from consensus_opt.prefix.job import PrefixedJob
+from consensus_opt.prefix.local_steps.supervisor import own_weights
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.transports import SoloTransport, Transport
 from consensus_opt.transports.raise_on_all_ranks import raise_on_all_ranks
@@ -101,11 +102,10 @@ class Worker:
     def begin_save(self) -> None:
         """Let the framework save the true mean; raise unless all ranks are here. Collective."""
         if self._is_sharded:
-            self._job.training.use_true_mean()
+            self._job.training.take_mean()
         for optimizer in self._differing if self.has_own_state else ():
             optimizer.workers.handshake(Call.SAVE)
-            self._job.use_true_mean(optimizer)
-            self._job.resume_watch(optimizer.models)
+            self._job.take_mean(optimizer)
 
     def save_in(self, folder: Path, is_collective: bool) -> None:
         """Add this worker's file to a folder that the framework has just written."""
@@ -131,16 +131,13 @@ class Worker:
         reads_common_model = dist.get_rank() == 0 or not (state or is_gossip)
         if reads_common_model:
             state |= marks.of_weights(models)
-        with self._job.script.own_weights():
+        with own_weights():
             state |= {key: self._of_model(each) for key, each in self._models.items()}
             state |= {key: self._of_optimizer(each) for key, each in self._optimizers.items()}
             state |= {key: each.save_residuals() for key, each in self._hooks.items()}
             with raise_on_all_ranks(writers, f"write {place}"):
                 if self.file.is_writer:
                     write_file(state)
-        self._job.resume_watch(models)
-        if reads_common_model:  # the framework or the script may hold a state dict of views
-            self._job.script.show(lambda _: True)
 
     def _of_optimizer(self, optimizer: ConsensusOptimizer) -> State:
         state = optimizer.state_dict()
@@ -189,36 +186,37 @@ class Worker:
     def load(self, place: Path, find: Callable[[], State | None], strict: bool = True) -> None:
         """Load what ``find`` returns; collective if the workers differ."""
         peers = self._peers()
-        with self._job.script.own_weights():
-            with raise_on_all_ranks(peers, f"load {place}"):
-                state = find()
-            if state is not None and not self._fits(state, place):
-                state = None
-            if marks.are_of_one_save(state, peers):
-                assert state is not None
+        with raise_on_all_ranks(peers, f"load {place}"):
+            state = find()
+        if state is not None and not self._fits(state, place):
+            state = None
+        if marks.are_of_one_save(state, peers):
+            assert state is not None
+            with own_weights():
                 self._restore(state, strict)
-            elif self.differs:
-                warn(
-                    f"not all workers have found their file, such as {self.file.name}, from the "
-                    f"save in {place}: each starts from the mean model and the optimizer state of "
-                    "worker 0; to continue exactly, save on all ranks, and resume with as many "
-                    "workers",
-                    stacklevel=3,
-                )
-            for optimizer in self._optimizers.values():
-                self._job.after_loading_workers(optimizer)
+        elif self.differs:
+            warn(
+                f"not all workers have found their file, such as {self.file.name}, from the save "
+                f"in {place}: each starts from the mean model and the optimizer state of worker 0; "
+                "to continue exactly, save on all ranks, and resume with as many workers",
+                stacklevel=3,
+            )
+        for optimizer in self._differing:
+            optimizer.workers.after_loading()
 
     def _fits(self, state: State, folder: Path) -> bool:
         """Tell whether a file has all parts, and belongs to what the framework has loaded."""
         optimizers = self._optimizers
         if not state.keys() >= {*self._models, *optimizers, *self._hooks}:
             return False
+        if not self.differs and _has_weights(state, optimizers):  # all go on from their mean
+            return False
         if marks.is_of_other_save(state, folder, self._models.values()):
             return False
         return all(state[key][KEY]["clock"] == each.clock for key, each in optimizers.items())
 
     def _restore(self, state: State, strict: bool) -> None:
-        has_weights = any(state[key].keys() != {KEY} for key in self._optimizers)
+        has_weights = _has_weights(state, self._optimizers)
         for key, model in self._models.items():
             if has_weights:
                 _load_own_state(model, state[key], strict)
@@ -233,6 +231,11 @@ class Worker:
                 group.update(rate)  # a script may have changed it in the framework's checkpoint
         for key, hook in self._hooks.items():
             hook.load_residuals(state[key])
+
+
+def _has_weights(state: State, optimizers: Iterable[str]) -> bool:
+    """Tell whether a file is of a worker with local steps, given the keys of its optimizers."""
+    return any(state[key].keys() != {KEY} for key in optimizers)
 
 
 def _is_sharded(model: nn.Module) -> bool:

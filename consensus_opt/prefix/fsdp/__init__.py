@@ -25,7 +25,7 @@ from consensus_opt.backends import process_groups
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import wrap, wrap_after_import
 from consensus_opt.prefix.fsdp.frozen import FrozenGroups
-from consensus_opt.prefix.hidden_optimizer import HiddenOptimizer
+from consensus_opt.prefix.hidden_optimizer import STEPS, HiddenOptimizer, patch_for_local_steps
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.notices import say_on_rank_0
 from consensus_opt.rounds.engine import Engine
@@ -80,6 +80,10 @@ class ShardedModels:
     def _construct_group(self, original: Any, group: Any, /, *args: Any, **kwargs: Any) -> None:
         """Construct a group of parameters, on a hybrid mesh in place of one over all ranks."""
         given = signature(original).bind(group, *args, **kwargs).arguments
+        if self.job.options.streaming is not None and not allows(self.job, given["offload_policy"]):
+            self.job.keep_streaming("FSDP's offloading to the CPU")
+            patch_for_local_steps(self.job)
+            STEPS.adopters = [*STEPS.adopters, self.adopt_local]
         size = self.job.options.replica_size
         if size is None or not self._can_divide(given, size):
             original(**given)

@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.ledger import Operation
-from consensus_opt.prefix.guarantees.collectives import (
+from consensus_opt.prefix.watchdog.collectives import (
     HOROVOD,
     ScriptCollectives,
     groups,

@@ -25,7 +25,7 @@ from consensus_opt.backends import threads
 from consensus_opt.backends.ledger import AWAITED, LEDGERS, Operation
 from consensus_opt.errors import RankMismatchError
 from consensus_opt.log import write
-from consensus_opt.prefix.guarantees.collectives import ScriptCollectives
+from consensus_opt.prefix.watchdog.collectives import ScriptCollectives
 from consensus_opt.prefix.notices import say_on_rank_0
 from consensus_opt.prefix.watchdog import recorder
 from consensus_opt.prefix.watchdog.deadlocks import Standstill, find_deadlock
@@ -41,8 +41,7 @@ _PACKAGE = str(Path(__file__).parents[2])
 _LIBRARIES = re.compile(f"^{re.escape(sysconfig.get_path('stdlib'))}|/(site|dist)-packages/")
 _ADVICE = (
     "Under local steps a script may decide differently on its ranks, by something such as the norm "
-    "of its gradients or its moving average of the weights. Identical workers decide alike: write "
-    "consensus-opt run --method quantized_gradients"
+    "of its gradients. Identical workers decide alike: write consensus-opt run --method auto"
 )
 
 

@@ -126,6 +126,8 @@ class Check:
             busy_time=context.timer.busy if is_step else 0.0,
             is_launch=is_launch or is_ahead,
             is_ahead=is_ahead,
+            common_model=diagnostics.script.model,
+            discarded_passes=diagnostics.script.discarded_passes,
             notes=diagnostics.notes_checksum,
             risk=max(diagnostics.risks),
             request=diagnostics.request,

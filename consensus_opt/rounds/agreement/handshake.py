@@ -69,6 +69,7 @@ class Header(NamedTuple):
         bits: The bits per parameter of that payload.
         is_resent: Whether this is a loaded streamed round, which is sent again before an update.
         is_launch: Whether this is a background round, which is launched after an update.
+        common_model: This and the next field are those of a ``ScriptCheck``.
         risk: The worst ``Risk`` that the rank has found.
         frozen: A sketch of frozen weights that have changed, or 0.
         request: The number of the survey for which this rank's ``auto()`` asks, or 0.
@@ -92,6 +93,8 @@ class Header(NamedTuple):
     bits: int = 1
     is_resent: bool = False
     is_launch: bool = False
+    common_model: int = 0
+    discarded_passes: int = 0
     risk: int = 0
     frozen: float = 0.0
     request: int = 0
@@ -121,6 +124,7 @@ class Agreement(NamedTuple):
         is_resent_alone: Whether it is void because only some workers have loaded a state.
         measurements: What streaming measures, shape ``(workers, shards, ranks of a node, k)``.
         link: The times of the round before, if the method needs them.
+        common_model: This and the next field are those of a ``ScriptCheck``.
         risk: The worst ``Risk`` that any rank has found.
         request: The highest of any rank.
     """

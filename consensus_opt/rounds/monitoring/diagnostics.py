@@ -16,6 +16,7 @@ from consensus_opt.rounds.monitoring.data_skew import GradientSketch
 from consensus_opt.rounds.monitoring.frozen import FrozenWeights
 from consensus_opt.rounds.monitoring.gradient_sample import GradientSample
 from consensus_opt.rounds.monitoring.risks import Risk
+from consensus_opt.rounds.monitoring.script_check import ScriptCheck
 
 PATIENCE = 10
 """Rebuilt references before the warning."""
@@ -39,6 +40,7 @@ class Diagnostics:
         watched: A :func:`sample` of the parameters while they are identical on all ranks.
         gradients: Samples the gradients, which workers compare once their parameters differ.
         gradient_sketch: That of this step's gradients, until the state takes it for a header.
+        script: Compares what a script under ``consensus-opt run`` does between the steps.
         risks: The reasons against streaming that this rank has found; its headers name the worst.
         are_averaged: Whether the last comparison found that the workers' gradients are the same;
             None before the first one.
@@ -54,6 +56,7 @@ class Diagnostics:
         self.gradient_sketch = GradientSketch()
         self.risks = {Risk.NONE}
         self.frozen = FrozenWeights()
+        self.script = ScriptCheck()
         self.are_averaged: bool | None = None
         self.notes: dict[str, str | Risk] = {}
         self.notes_checksum = 0
@@ -82,6 +85,7 @@ class Diagnostics:
         if not peers:
             return
         self._compare_samples(rank, own, peers)
+        self.script.compare(own, peers.values())
         if any(other.notes != own.notes for other in peers.values()):
             for what, consequence in self.notes.items():
                 if isinstance(consequence, Risk):

@@ -182,7 +182,6 @@ class RunLog:
         self.saved_model: Callable[[], str] = str
         # Bytes.
         self.bytes_sent = 0
-        self.fetched_bytes = 0  # of the other workers' weights, for their mean
         self._link_bytes = 0  # all that the worker has sent up to the last step
         self._final_bytes = 0  # and since then
         self._probe_bytes = 0  # the part of those that auto() has sent to measure the link
@@ -449,7 +448,6 @@ class RunLog:
             presumed=self._gradient_bytes * ranks if ScriptTraffic.counted is None else 0,
             of_probes=self._probe_bytes,
             after_last_step=self._final_bytes,
-            fetched=self.fetched_bytes,
             by_ddp=self._ddp_bytes * ranks,
         )
 

@@ -47,7 +47,6 @@ class Sent(NamedTuple):
     presumed: int
     of_probes: int
     after_last_step: int
-    fetched: int
     by_ddp: int
 
     @property
@@ -110,7 +109,7 @@ def lines(stages: Sequence[Sequence[Totals]], verb: str) -> list[str]:
     if bandwidth := next(filter(None, (each.bandwidth for each in reversed(optimizers))), None):
         of_ddp = time_of_ddp(times.steps, times.computed, sent.by_ddp, bandwidth)
         seconds += sent.after_last_step / bandwidth
-    on_link = link(sent.total, sent.of_probes, sent.by_ddp, sent.fetched), _caveat(sent.presumed)
+    on_link = link(sent.total, sent.of_probes, sent.by_ddp), _caveat(sent.presumed)
     on_time = time_taken(times.steps, seconds, waited), time_in_script(in_script), of_ddp
     last = [each for each in optimizers if each.have_differed][:1] or stages[-1]
     is_auto = all(each.is_auto for each in optimizers)
@@ -208,7 +207,7 @@ def time_of_ddp(steps: int, computed: float, ddp_bytes: int, bandwidth: float) -
     return f"Plain DDP would take about {duration(seconds)} on this link{link}."
 
 
-def link(sent: float, of_probes: int, ddp_bytes: int, fetched: int) -> str:
+def link(sent: float, of_probes: int, ddp_bytes: int) -> str:
     """Compare all bytes that have left the worker with those of DDP.
 
     A probe fills the link for a moment, so its bytes grow with the link and not with the model.
@@ -218,9 +217,7 @@ def link(sent: float, of_probes: int, ddp_bytes: int, fetched: int) -> str:
     if ddp_bytes:
         rest = f": {size_of(of_probes)} to measure the link, and otherwise" if of_probes else ","
         text += f"{rest} {(sent - of_probes) / ddp_bytes:.1%} of DDP's {size_of(ddp_bytes)}"
-    return (
-        f"{text}. It fetched {size_of(fetched)} for the workers' mean." if fetched else f"{text}."
-    )
+    return f"{text}."
 
 
 def advice_on_distance(over_target: Sequence[float], limit: str | None) -> str:

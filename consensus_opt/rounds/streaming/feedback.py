@@ -50,8 +50,6 @@ def observe(context: Context, state: State, plan: Plan) -> tuple[State, Tensor |
         if is_written and context.job.is_rank_0:
             context.diagnostics.count_rebuild(context.method.follows_link)
         if state.model_compressor is not None:
-            x = context.participants(state.moved).x
-            context.latest_mean.keep_reference(state.model_compressor, x, state.clock)
             state.model_compressor.reset()
         return state._replace(compressors=()), torch.tensor(False, device="cpu")
     # A round that was in flight for several steps has seen several searches.

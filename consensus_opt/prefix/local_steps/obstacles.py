@@ -1,51 +1,75 @@
-"""Finds the habits of a script that need averaged gradients, and that local steps cannot serve."""
+"""Finds the scripts that rely on averaged gradients, so that local steps cannot serve them.
 
-from collections.abc import Callable, Collection, Iterable
+A job falls back on identical workers for the reasons that all ranks find in the same step. What only
+a comparison of the ranks shows has parted their scripts already, and ends the job.
+"""
+
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
 
+from consensus_opt.compression.checksums import checksum
 from consensus_opt.optimizer.views import Workers
-from consensus_opt.prefix.guarantees.collectives import ScriptCollectives
+from consensus_opt.prefix.local_steps.weights import storage_of
+from consensus_opt.prefix.watchdog.collectives import ScriptCollectives
 from consensus_opt.rounds.agreement.alignment import differing
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.engine import Engine
-from consensus_opt.transports.tensors import local, norms
+from consensus_opt.transports.tensors import local, norms, start_copy_to_host
 
 COMMUNICATES = "the optimizer's update communicates with other workers"
 UNAVERAGED = "the script trains parameters that no optimizer holds, as with master copies"
 JOINS = "in DDP's join() a rank without data would miss the rounds"
 SHARES_PARAMETERS = "each rank's optimizer holds other parameters"
-HIDES_PASS = "the training pass runs no hook of a module, as inside a compiled function"
-WRITES_DIFFER = "the script writes other values to the weights on each rank"
-REPLACES = "the script keeps replacing the weights, which drops what a worker has yet to send"
-UNSEEN_WRITES = "the script writes weights past torch, or through views that nobody can see"
-READS_MASTERS = "the script reads DeepSpeed's master weights, which are the worker's own"
-AVERAGES_DIFFER = "a moving average of the weights differs between the workers"
-REPORTED = ("", COMMUNICATES, HIDES_PASS, REPLACES, UNSEEN_WRITES, READS_MASTERS)
-"""A rank may find these alone, and tells the others their place here."""
-_TRANSFERS = 3
-"""A script may broadcast its weights now and then; in so many steps in a row, it shards updates."""
+HAS_MODES = "the optimizer's eval() writes weights of its own, which differ between the workers"
+HIDES_PASS = "the gradients come from no call of a module in training mode"
+STEPS_DIFFER = (
+    "the script has left out steps on some ranks only. Each worker has its own gradients, so a "
+    "limit on their norm or a test for NaN decides differently on each"
+)
+MODELS_DIFFER = (
+    "the script keeps changing the weights differently on each rank. Each worker has its own "
+    "gradients, so masks or updates that the script computes from them differ"
+)
+READS_MASTERS = "the script reads DeepSpeed's master weights, which are each worker's own"
 _CHANGES = 2
 """One change of a parameter may be a load; so many show that it is trained."""
+_SAMPLED_VALUES = 64
+"""The ranks compare so many values of each weight."""
+
+
+def refusal(workers: Workers, reason: str) -> ValueError:
+    """Return the error that ends a job whose script cannot take local steps."""
+    return ValueError(
+        f"{workers.context.method.name} cannot go on after step {workers.state.clock}, because "
+        f"{reason}. The script needs identical workers; write --method auto, or method=auto()"
+    )
 
 
 def workers_differ(workers: Workers) -> bool:
-    """Tell whether the workers hold different parameters; collective."""
-    workers.handshake(Call.DISTANCE)
-    with workers.context.guard.hold():
-        tensors = workers.parameters().tensors
-        return bool(differing(tensors, workers.context.transport.levels(), workers.shards))
+    """Tell whether the workers hold different parameters of their own; collective."""
+    with workers.own_weights():
+        workers.handshake(Call.DISTANCE)
+        with workers.context.guard.hold():
+            tensors = workers.parameters().tensors
+            return bool(differing(tensors, workers.context.transport.levels(), workers.shards))
+
+
+def start_checksum(weights: Iterable[Tensor]) -> Callable[[], int]:
+    """Start to copy some values of each weight to the host; return what gives their checksum."""
+    rows = [storage_of(each).reshape(-1) for each in weights]
+    samples = [row[:: 1 + len(row) // _SAMPLED_VALUES] for row in rows if len(row)]
+    if not samples:
+        return int
+    values = start_copy_to_host(torch.cat([each.to(samples[0].device) for each in samples]))
+    return lambda: int(checksum(values())) % (1 << 52)  # it has to fit into a header
 
 
 class UpdateWatch:
     """Notices collective calls of an optimizer's update that reach beyond this worker.
-
-    That is any call inside ``step()``. Outside of it, only a transfer of the parameters or their
-    gradients counts, in several steps in a row.
 
     Attributes:
         has_communicated: Whether there was such a call.
@@ -53,13 +77,10 @@ class UpdateWatch:
 
     def __init__(self, engine: Engine, collectives: ScriptCollectives, worker: set[int]) -> None:
         self.has_communicated = False
-        self._engine = engine
         self._collectives = collectives
         self._worker = worker
         self._calls = 0
         self._depth = 0
-        self._has_transferred = False
-        self._steps_with_transfer = 0
         optimizer = engine.base_optimizer
         if "_optimizer_step_pre_hooks" not in vars(optimizer):  # it has skipped torch's constructor
             return
@@ -69,18 +90,8 @@ class UpdateWatch:
         optimizer._optimizer_step_post_hooks.move_to_end(hook.id, last=False)
 
     def begin_step(self) -> None:
-        """Count the transfers since the last step, and forget an update that has raised."""
+        """Forget an update that has raised."""
         self._depth = 0
-        self._steps_with_transfer = self._steps_with_transfer + 1 if self._has_transferred else 0
-        self._has_transferred = False
-        self.has_communicated |= self._steps_with_transfer >= _TRANSFERS
-
-    def note_transfer(self, arguments: list[Any], ranks: Collection[int]) -> None:
-        """Take note of the script's call, if it sends some of the parameters or gradients."""
-        if self._has_transferred or self._worker.issuperset(ranks):
-            return
-        own = _storages([tensor for p in self._engine.parameters() for tensor in (p, p.grad)])
-        self._has_transferred = not own.isdisjoint(_storages(tree_leaves(arguments)))
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _count(self, were_of_update: bool) -> None:
@@ -119,42 +130,29 @@ class UpdateWatch:
         self._count(were_of_update=True)
 
 
-def _storages(values: Iterable[Any]) -> set[int]:
-    """Return the addresses of the memory of the plain tensors among these values."""
-    tensors = (local(each) for each in values if isinstance(each, Tensor))
-    plain = (each for each in tensors if type(each) in (Tensor, torch.nn.Parameter))
-    dense = (each for each in plain if each.layout == torch.strided and each.numel())
-    return {each.untyped_storage().data_ptr() for each in dense}
-
-
 class UnaveragedParameters:
-    """Notices that parameters get gradients and change, although no round averages them.
+    """Notices that parameters change, although no optimizer has taken a step with them.
 
     Those that never change are harmless, as a backbone that a script has not frozen.
     """
 
-    def __init__(self, candidates: Iterable[Tensor] = ()) -> None:
-        self.watch(candidates)
-
-    def watch(self, candidates: Iterable[Tensor]) -> None:
-        """Begin anew with these parameters."""
+    def __init__(self, candidates: Iterable[Tensor]) -> None:
         self._candidates = list(candidates)
-        self.trained: list[Tensor] = []
+        self._trained: list[Tensor] = []
         self._norms: Tensor | None = None
         self._changes: Tensor | None = None
 
-    def compare(self, needs_gradient: bool = True) -> None:
+    def compare(self) -> None:
         """Compare them with their values in the last backward pass, without waiting for a GPU."""
         trained = [p for p in self._candidates if p.requires_grad]
-        trained = [p for p in trained if p.grad is not None or not needs_gradient]
         if not trained:
             return
         now = norms([local(each).detach() for each in trained])
-        are_same = list(map(id, trained)) == list(map(id, self.trained))
+        are_same = list(map(id, trained)) == list(map(id, self._trained))
         if self._norms is not None and are_same and self._norms.device == now.device:
             has_changed = (now - self._norms).abs().gt(0).any().long()
             self._changes = has_changed if self._changes is None else self._changes + has_changed
-        self.trained = trained
+        self._trained = trained
         self._norms = now
 
     @property
