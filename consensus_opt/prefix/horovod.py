@@ -137,7 +137,11 @@ class _Guards:
             original = wraps(original)(partial(self._handles.start, original))
         # The guards give blocking calls one name, which Horovod refuses to two threads at once.
         is_beside_training = current_thread() is not main_thread() and name not in _REPLACED
-        if name == "broadcast_parameters" and not self._is_active() and self._job.options.names_method:
+        if (
+            name == "broadcast_parameters"
+            and not self._is_active()
+            and self._job.options.names_method
+        ):
             original = partial(_broadcast_unequal, original)
         if is_beside_training or not self._is_active():
             return original(*args, **kwargs)

@@ -73,7 +73,9 @@ class PrefixedJob:
         self.is_handled = False
         self.has_unreported_subgroup = False
         self.awaits_optimizer = False
-        self.collectives: ScriptCollectives = process.collectives if process else ScriptCollectives()
+        self.collectives: ScriptCollectives = (
+            process.collectives if process else ScriptCollectives()
+        )
         self.losses: ScriptLosses = process.losses if process else ScriptLosses()
         self.supervisors: Any = WeakIdKeyDictionary()
         self._process = process or self
@@ -105,7 +107,7 @@ class PrefixedJob:
             )
 
     def keep_streaming(self, obstacle: str) -> None:
-        """Take the method of streaming that was named, because its stand-in cannot serve the job."""
+        """Take the method of streaming that was named, whose stand-in cannot serve the job."""
         if (named := self.options.streaming) is not None:
             self.options = replace(self.options, method=named, streaming=None)
             self.given_method = named

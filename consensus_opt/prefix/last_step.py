@@ -185,7 +185,9 @@ class Training:
             self._in_loop[supervisor] = progress
         if optimizer.workers.has_rounds and last_step:
             caveat = "" if has_common_model(optimizer.method) else _SAVES_OWN
-            optimizer.workers.monitor.log.add_note(f"Step {last_step} averages the workers.{caveat}")
+            optimizer.workers.monitor.log.add_note(
+                f"Step {last_step} averages the workers.{caveat}"
+            )
 
     def last_step(self, optimizer: ConsensusOptimizer) -> int | None:
         """Return the clock at which training ends; raise if it is needed and unknown."""

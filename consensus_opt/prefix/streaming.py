@@ -34,4 +34,6 @@ def notice_of_choice(named: Method) -> str:
 
 def notice_of_obstacle(named: Method, obstacle: str) -> str:
     """Return the line that says why a job streams all the same."""
-    return f"{as_call(named)} takes local steps, because low-rank gradients cannot serve {obstacle}."
+    return (
+        f"{as_call(named)} takes local steps, because low-rank gradients cannot serve {obstacle}."
+    )

@@ -13,9 +13,9 @@ from consensus_opt.advice import advice, as_flag
 from consensus_opt.compression.parameters import model_compressor
 from consensus_opt.methods import Method
 from consensus_opt.rounds.agreement.handshake import describe
-from consensus_opt.rounds.latest_mean import LatestMean
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.guard import Guard
+from consensus_opt.rounds.latest_mean import LatestMean
 from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
 from consensus_opt.rounds.monitoring.job import JobDescription
 from consensus_opt.rounds.parameters import Inventory, Named

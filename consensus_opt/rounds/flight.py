@@ -19,6 +19,7 @@ from consensus_opt.methods import force
 from consensus_opt.methods.averaging import Leader
 from consensus_opt.rounds.agreement.handshake import Agreement
 from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.latest_mean import Mean
 from consensus_opt.rounds.plan import Plan
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming import meter, parts
@@ -238,14 +239,14 @@ class Flight:
         self.bytes_sent -= self.context.traffic()[0]
         with self.write_back.applying(parameters, self._finish):
             yield
-            self._keep_mean()
+            self._keep_mean(parameters)
         self.bytes_sent += self.context.traffic()[0]
         parameters.store()
 
-    def _keep_mean(self) -> None:
+    def _keep_mean(self, parameters: Buckets) -> None:
         if self._kept_mean is None:
             return
-        self.context.latest_mean.unread = self._kept_mean
+        self.context.latest_mean.unread = Mean(parameters, self._kept_mean.rows)
         if self._mean is None:
             self._kept_mean.copy_(self.write_back.x)
         elif self._mean is not self._kept_mean:

@@ -1,5 +1,9 @@
 """The mean of the latest round, which a script under ``consensus-opt run`` evaluates and saves."""
 
+from typing import NamedTuple
+
+from torch import Tensor
+
 from consensus_opt.methods import Method
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.transports.buckets import Buckets
@@ -8,6 +12,13 @@ from consensus_opt.transports.buckets import Buckets
 def computes_mean(method: Method) -> bool:
     """Tell whether each round of a method gives all workers the same mean of the whole model."""
     return method.topology is None and not method.adds_differences
+
+
+class Mean(NamedTuple):
+    """The parameters of a round, and their mean as one vector for each."""
+
+    parameters: Buckets
+    rows: list[Tensor]
 
 
 class LatestMean:
@@ -24,14 +35,14 @@ class LatestMean:
 
     def reset(self) -> None:
         """Free the mean, which does not belong to the present weights."""
-        self.unread: Buckets | None = None
+        self.unread: Mean | None = None
         self._store = BufferStore()
 
     def buffer_for(self, method: Method, x: Buckets) -> Buckets | None:
         """Return where a round has to write the mean of these parameters, if it has to."""
         return self._store.get("mean", x) if self.is_wanted and computes_mean(method) else None
 
-    def take(self) -> Buckets | None:
-        """Return the mean if a round has ended since the last call. The next round overwrites it."""
+    def take(self) -> Mean | None:
+        """Return the mean if a round has ended since the last call; the next overwrites it."""
         mean, self.unread = self.unread, None
         return mean

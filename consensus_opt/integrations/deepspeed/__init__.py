@@ -11,7 +11,6 @@ Every other name is DeepSpeed's own, so that one changed import is enough.
 
 import importlib
 from collections.abc import Callable
-from collections.abc import Callable
 from typing import Any
 from warnings import warn
 
@@ -27,9 +26,9 @@ from consensus_opt.integrations.deepspeed.checkpoints.saved_mean import (
     mean_state_dict as mean_state_dict,
 )
 from consensus_opt.integrations.deepspeed.needs import Needs, needs_of
-from consensus_opt.methods import Method
 from consensus_opt.integrations.deepspeed.optimizer import EngineOptimizer as EngineOptimizer
 from consensus_opt.integrations.deepspeed.replica import Replica
+from consensus_opt.methods import Method
 from consensus_opt.optimizer.schedulers import scheduled_steps
 from consensus_opt.patching import patched
 

@@ -21,8 +21,8 @@ from consensus_opt.gradient_sync.hook import QuantizedState, connected_state, qu
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import patched, wrap
 from consensus_opt.prefix.ddp.start import unequal
-from consensus_opt.prefix.local_steps.obstacles import UNAVERAGED, UnaveragedParameters
 from consensus_opt.prefix.job import PrefixedJob, times_link
+from consensus_opt.prefix.local_steps.obstacles import UNAVERAGED, UnaveragedParameters
 from consensus_opt.prefix.options import Options
 from consensus_opt.prefix.parameter_keys import by_parameter
 

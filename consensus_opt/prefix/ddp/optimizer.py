@@ -19,9 +19,9 @@ from consensus_opt.errors import seconds
 from consensus_opt.gradient_sync.ddp import BucketHook
 from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.prefix.ddp import PrefixedHook, Wrappers, holding
-from consensus_opt.prefix.local_steps.obstacles import JOINS, SHARES_PARAMETERS
 from consensus_opt.prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt.prefix.job import PrefixedJob
+from consensus_opt.prefix.local_steps.obstacles import JOINS, SHARES_PARAMETERS
 from consensus_opt.prefix.models import find_model
 from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports import HierarchicalTransport, Transport

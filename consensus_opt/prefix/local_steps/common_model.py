@@ -1,7 +1,7 @@
 """Keeps the workers' common model in the weights, and swaps a worker's own in where it trains.
 
-The weights are ordinary tensors, so threads, compiled functions and rank 0 alone may read them. What
-a script writes to them is added to the worker's own weights, so a mask or a decay reaches both.
+The weights are ordinary tensors, so threads, compiled functions and rank 0 alone may read them.
+What a script writes is added to the worker's own weights, so a mask or a decay reaches both.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from consensus_opt.prefix.local_steps.weights import Weights, storage_of
-from consensus_opt.transports.tensors import local, without_autocast
+from consensus_opt.transports.tensors import local, norms, without_autocast
 
 
 class _Copies:
@@ -20,6 +20,7 @@ class _Copies:
 
     Attributes:
         place: The memory of the weight.
+        pruned: Marks the values that the script keeps setting to zero, if there are any.
         depth: The number of open blocks that have asked for the worker's own values.
         is_released: Whether the weight keeps what it holds, and is no longer swapped.
     """
@@ -29,6 +30,7 @@ class _Copies:
         self.place = storage_of(tensor)
         self.own = self.place.clone()
         self.common = self.place.clone()
+        self.pruned: Tensor | None = None
         self.depth = 0
         self.is_released = False
 
@@ -39,8 +41,20 @@ class _Copies:
         self.place = place = storage_of(self.tensor)
         if place.shape == self.own.shape:
             self.own, self.common = self.own.to(place), self.common.to(place)
+            self.pruned = None if self.pruned is None else self.pruned.to(place.device)
         else:
-            self.own, self.common = place.clone(), place.clone()
+            self.own, self.common, self.pruned = place.clone(), place.clone(), None
+
+    def find_pruned(self) -> None:
+        """Find the zeros that the script has written to a new mean, or has left in it.
+
+        Until the next mean its mask changes nothing, and so could not be seen again. A weight
+        that is all zeros has only been reset.
+        """
+        is_zero = self.place == 0
+        is_written = self.common != 0
+        pruned = is_zero & (is_written if self.pruned is None else is_written | self.pruned)
+        self.pruned = pruned if pruned.any() and not is_zero.all() else None
 
 
 _COPIES: WeakValueDictionary[int, _Copies] = WeakValueDictionary()
@@ -60,6 +74,7 @@ class CommonModel:
         self.has_loaded_state = False
         self._weights = weights
         self._copies: dict[int, _Copies] = {}
+        self._is_new = False  # whether no training pass has begun since the last update
 
     @property
     def is_kept(self) -> bool:
@@ -91,6 +106,7 @@ class CommonModel:
             for tensor, new in zip(tensors, values, strict=True):
                 if (copies := self._copies.get(id(tensor))) is not None:
                     copies.common.copy_(new.view(copies.common.shape))
+        self._is_new = True
 
     def set_aside(self) -> dict[int, Tensor]:
         """Return the worker's own values of the weights that hold common ones, by their ``id``."""
@@ -108,9 +124,26 @@ class CommonModel:
     @contextmanager
     def training_pass(self, is_backward: bool) -> Iterator[None]:
         """The same for a pass. An engine keeps what it has gathered until its backward pass."""
+        if self._is_new:
+            self._find_pruned()
         awaits_backward = not is_backward and torch.is_grad_enabled()
         with self._swapped(not is_backward, releases_after=not (is_backward or awaits_backward)):
             yield
+
+    def _find_pruned(self) -> None:
+        copies = [each for each in self._copies.values() if not (each.depth or each.is_released)]
+        if not copies:
+            return
+        self._is_new = False
+        copies.sort(key=lambda each: each.place.itemsize == 2)  # the order of norms()
+        with _writing():
+            for each in copies:
+                each.follow_move()
+            places, _, common = _columns(copies)
+            have_shrunk = (norms(places, 1) < norms(common, 1)).tolist()  # this waits for a GPU
+            for each, has_shrunk in zip(copies, have_shrunk, strict=True):
+                if has_shrunk or each.pruned is not None:
+                    each.find_pruned()
 
     @contextmanager
     def _swapped(self, releases_before: bool, releases_after: bool) -> Iterator[None]:
@@ -153,6 +186,9 @@ class CommonModel:
         places, own, common = _columns(copies)
         torch._foreach_sub_(common, places)  # exactly 0 wherever the script has written nothing
         torch._foreach_sub_(own, common)
+        for each in copies:
+            if each.pruned is not None:
+                each.own.masked_fill_(each.pruned, 0)
         torch._foreach_copy_(common, places)
         torch._foreach_copy_(places, own)
 
@@ -162,6 +198,7 @@ class CommonModel:
             if self.has_loaded_state or not torch.equal(each.place, each.common):
                 each.own.copy_(each.place)
                 each.common.copy_(each.place)
+                each.pruned = None
 
     def _put_common(self, copies: list[_Copies]) -> None:
         if copies:

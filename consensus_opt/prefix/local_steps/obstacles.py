@@ -1,7 +1,7 @@
 """Finds the scripts that rely on averaged gradients, so that local steps cannot serve them.
 
-A job falls back on identical workers for the reasons that all ranks find in the same step. What only
-a comparison of the ranks shows has parted their scripts already, and ends the job.
+A job falls back on identical workers for the reasons that all ranks find in the same step. What
+only a comparison of the ranks shows has parted their scripts already, and ends the job.
 """
 
 from collections.abc import Callable, Iterable
@@ -37,7 +37,7 @@ MODELS_DIFFER = (
 READS_MASTERS = "the script reads DeepSpeed's master weights, which are each worker's own"
 _CHANGES = 2
 """One change of a parameter may be a load; so many show that it is trained."""
-_SAMPLED_VALUES = 64
+_SAMPLED_VALUES = 1024
 """The ranks compare so many values of each weight."""
 
 

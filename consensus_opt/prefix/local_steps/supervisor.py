@@ -176,8 +176,8 @@ class Supervisor:
             mean = self._workers.context.latest_mean.take()
             if mean is not None and self.common_model.is_kept:
                 with torch.no_grad():
-                    values = self._weights.convert(mean, mean.rows)
-                self.common_model.update(self._weights.tensors(mean), values)
+                    values = self._weights.convert(*mean)
+                self.common_model.update(self._weights.tensors(mean.parameters), values)
                 self._is_new = True
 
     @contextmanager

@@ -25,9 +25,9 @@ from consensus_opt.backends import threads
 from consensus_opt.backends.ledger import AWAITED, LEDGERS, Operation
 from consensus_opt.errors import RankMismatchError
 from consensus_opt.log import write
-from consensus_opt.prefix.watchdog.collectives import ScriptCollectives
 from consensus_opt.prefix.notices import say_on_rank_0
 from consensus_opt.prefix.watchdog import recorder
+from consensus_opt.prefix.watchdog.collectives import ScriptCollectives
 from consensus_opt.prefix.watchdog.deadlocks import Standstill, find_deadlock
 from consensus_opt.transports import pipeline
 
