@@ -1,16 +1,20 @@
 """What ``plan`` prints: a bound on each method's step, one recommendation, and its code."""
 
 import json
-import math
-import shlex
 from textwrap import fill, indent
 from typing import NamedTuple
 
-from consensus_opt.autotune import ladder, optimizers, wording
-from consensus_opt.autotune.ladder import BACKWARD, FP32_BYTES, SIGN_BYTES, Job, Rung
 from consensus_opt.cli.cluster import BASELINES, Cluster
 from consensus_opt.cli.units import scaled
-from consensus_opt.methods.auto import MAX_GAP
+from consensus_opt.gradient_sync.auto.candidates import (
+    BACKWARD,
+    FP32_BYTES,
+    LOW_RANK_SHARE,
+    Candidate,
+    Conditions,
+    by_bounds,
+    candidates,
+)
 
 _FP16 = {
     "torch": "from torch.distributed.algorithms.ddp_comm_hooks import default_hooks\n"
@@ -26,12 +30,18 @@ _GUIDES = (
     "The manual's pages on this method and on your engine have their limits, and say what else to "
     "change in a job that you edit."
 )
+_LOW_RANK = (
+    "Control chooses the bytes of low-rank gradients. The table counts "
+    f"1/{1 / LOW_RANK_SHARE:.0f} of fp32, about what eight workers sent in our benchmarks, and a "
+    "tenth of a step for the products. With LoRA, Muon or data that differ between the nodes, "
+    "most gradients travel in 4 bits."
+)
 _BOUNDS = (
     "These are bounds, and no predictions: the bytes divided by the bandwidth, as if they "
-    "overlapped with all computation that allows it, and as if compressing them took no time. They "
+    "overlapped with all computation that allows it, and as if quantizing them took no time. They "
     "count one exchange in each step. TCP may not fill a long link, which consensus-opt check "
-    "measures. With --method auto, or auto(), a job tries these methods, "
-    "and keeps the fastest. Compare the loss of your own model in a short run."
+    "measures. With --method auto, or auto(), a job measures its link and chooses by itself. "
+    "Compare the loss of your own model in a short run."
 )
 
 
@@ -42,18 +52,7 @@ class Row(NamedTuple):
     size: float
     sending: float
     bound: float
-    rung: Rung | None = None  # the baseline has none
-
-
-def optimizer_name(text: str) -> str:
-    """Return it in small letters; raise ``ValueError`` if no measured optimizer is near to it."""
-    if text.lower() not in optimizers.KINDS:
-        raise ValueError(
-            f"it is {text!r}, which is not known; write adam for Adam and its "
-            "relatives, sgd for SGD with or without momentum, or muon for any other optimizer that "
-            "normalizes its updates"
-        )
-    return text.lower()
+    candidate: Candidate | None = None  # the baseline has none
 
 
 def one_node(engine: str) -> str:
@@ -61,31 +60,24 @@ def one_node(engine: str) -> str:
     return f"Stay with {BASELINES[engine]}: all ranks are on one node, with no network between."
 
 
-def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = None) -> str:
+def advise(cluster: Cluster, params: int, step: float) -> str:
     """Compare the ways to train on a cluster, and show the code for the best."""
     if cluster.nodes == 1:
         return one_node(cluster.engine)
-    name = optimizer or "adam"
-    risk = optimizers.risk_by_name(name, cluster.nodes)
-    job = Job(params, cluster.nodes, optimizers.KINDS[name], risk)
-    rungs = ladder.rungs(job)[1:]
-    if job.sends(SIGN_BYTES) / cluster.link.bandwidth <= step:  # no budget is needed
-        rungs = [rung for rung in rungs if not rung.is_loose]
-    baselines = _baselines(cluster, job, step)
-    ours = {rung: _row(rung, cluster, step) for rung in rungs}
-    choices = [*baselines, ours[ladder.by_bounds(rungs, step, cluster.link)]]
+    conditions = Conditions(cluster.link, cluster.nodes, params)
+    _, *compressed = candidates()
+    baselines = _baselines(cluster, conditions, step)
+    ours = {each: _row(each, conditions, step) for each in compressed}
+    choices = [*baselines, ours[by_bounds(compressed, step, conditions)]]
     fastest = min(row.bound for row in choices)
     best = next(row for row in choices if _WORTH_IT * row.bound <= fastest)
     seconds = cluster.all_reduce(FP32_BYTES * params)
     cost = f"Averaging fp32 gradients takes {scaled(seconds, 's')}, or {seconds / step:.2f} steps."
     code = "" if best is baselines[0] else _FP16.get(cluster.engine, "")
     notes = []
-    if best.rung is not None:
-        code = _code(cluster, best.name, best.rung)
-        notes.append(_GUIDES)
-        if best.rung.streams:
-            notes.append(_loss(best.rung, optimizer, job.kind, seconds))
-    notes.append(wording.of_risk(job.risk, MAX_GAP))
+    if best.candidate is not None:
+        code = _code(cluster, best.candidate.method.name)
+        notes += [_GUIDES, _LOW_RANK * best.candidate.is_low_rank]
     notes += [_round_trip(cluster, step), _BOUNDS]
     filled = (fill(note, 80, break_on_hyphens=False) for note in notes)
     table = _table([*baselines, *ours.values()])
@@ -94,7 +86,7 @@ def advise(cluster: Cluster, params: int, step: float, optimizer: str | None = N
     return "\n\n".join(filter(None, parts))
 
 
-def _baselines(cluster: Cluster, job: Job, step: float) -> list[Row]:
+def _baselines(cluster: Cluster, conditions: Conditions, step: float) -> list[Row]:
     """Return the all-reduce that the user runs today, in fp32 and, if it has that, in fp16.
 
     By default DeepSpeed overlaps nothing, and neither does MPI.
@@ -106,49 +98,32 @@ def _baselines(cluster: Cluster, job: Job, step: float) -> list[Row]:
         widths[f"{baseline}, fp16 gradients"] = FP32_BYTES / 2
     rows = []
     for name, width in widths.items():
-        sending = cluster.all_reduce(width * job.params) + cluster.cycle
-        rows.append(Row(name, job.sends(width), sending, step + max(0.0, sending - hidden)))
+        sending = cluster.all_reduce(width * conditions.values) + cluster.cycle
+        rows.append(Row(name, conditions.sent(width), sending, step + max(0.0, sending - hidden)))
     return rows
 
 
-def _row(rung: Rung, cluster: Cluster, step: float) -> Row:
-    arguments = ", ".join(f"{name}={json.dumps(value)}" for name, value in rung.arguments)
-    call = f"{rung.method.name}({arguments})"
-    return Row(call, rung.size, rung.sending(cluster.link), rung.bound(step, cluster.link), rung)
+def _row(candidate: Candidate, conditions: Conditions, step: float) -> Row:
+    sending = candidate.sending(conditions) + conditions.link.latency
+    bound = candidate.bound(step, conditions)
+    return Row(f"{candidate.method.name}()", candidate.size(conditions), sending, bound, candidate)
 
 
 def _verdict(baseline: Row, best: Row) -> str:
     stay = f"Stay with {baseline.name}"
     if best is baseline:
         return f"{stay}: nothing that keeps its accuracy saves a tenth of its time."
-    action = f"Use {best.name}" if best.rung else f"{stay}, and send gradients in fp16"
+    action = f"Use {best.name}" if best.candidate else f"{stay}, and send gradients in fp16"
     return f"{action}: by these bounds, a step takes {best.bound / baseline.bound:.0%} of the time."
 
 
-def _loss(best: Rung, optimizer: str | None, kind: str, all_reduce: float) -> str:
-    text = f"With {kind}, this method ended up to {best.gap:g} above the baseline's loss in our"
-    text += " benchmarks, which have small models and at most 32 workers."
-    if kind == "SGD":
-        text += " One run lost 1.7 points of accuracy."
-        text += " If you cannot risk that, use quantized_gradients()."
-    if best.method.compress == "low_rank":
-        text += " If most of your matrices have a side below 32, as in LoRA, take the row above."
-    if not optimizer:
-        text += " Name another optimizer with --optimizer, such as sgd or muon."
-    return (
-        f"{text} Sending the mean model takes {scaled(all_reduce, 's')} for each evaluation, and "
-        "about a seventh of that with exact_mean=False."
-    )
-
-
 def _round_trip(cluster: Cluster, step: float) -> str:
-    if cluster.round_trips <= step:
+    if cluster.link.latency <= step:
         return ""
     return (
-        f"With a round trip of {scaled(2 * cluster.latency, 's')}, each step takes at least "
-        f"{scaled(cluster.round_trips, 's')}, whatever delay= is. Larger batches or gradient "
-        f"accumulation make use of that time. So does round_trip="
-        f"{math.ceil(cluster.round_trips / step)} of controlled_streaming(), at a higher loss."
+        f"With a round trip of {scaled(2 * cluster.latency, 's')}, each step waits for at least "
+        f"{scaled(cluster.link.latency, 's')}, however few bytes it sends. Larger batches or "
+        "gradient accumulation make that a smaller share of the time."
     )
 
 
@@ -165,9 +140,9 @@ def _prefix(cluster: Cluster, best: Row) -> str:
 
     The prefix does not serve scripts that call MPI themselves.
     """
-    if best.rung is None or cluster.engine == "mpi":
+    if best.candidate is None or cluster.engine == "mpi":
         return ""
-    options = f"--method {shlex.quote(best.name.removesuffix('()'))}"
+    options = f"--method {best.candidate.method.name}"
     return (
         "To leave your script as it is, start your usual COMMAND like this:\n\n"
         f"$ consensus-opt run {options} -- COMMAND\n\n"
@@ -175,20 +150,19 @@ def _prefix(cluster: Cluster, best: Row) -> str:
     )
 
 
-def _code(cluster: Cluster, call: str, best: Rung) -> str:
+def _code(cluster: Cluster, method: str) -> str:
     """Return the code, with each statement on one line: programs pick the lines out."""
-    method = best.method.name
     if cluster.engine == "deepspeed":
-        block = {"method": method, **dict(best.arguments), "replica_size": "node"}
+        block = {"method": method, "replica_size": "node"}
         return f'"consensus": {json.dumps(block)}'
     options = "model=model" + ', replica_size="node"' * (cluster.gpus > 1)
     if cluster.engine == "horovod":
         return (
             "import consensus_opt.integrations.horovod as hvd\n"
             f"from consensus_opt import {method}\n"
-            f"optimizer = hvd.DistributedOptimizer(optimizer, method={call}, {options})"
+            f"optimizer = hvd.DistributedOptimizer(optimizer, method={method}(), {options})"
         )
     return (
         f"from consensus_opt import ConsensusOptimizer, {method}\n"
-        f"optimizer = ConsensusOptimizer(optimizer, {call}, {options})"
+        f"optimizer = ConsensusOptimizer(optimizer, {method}(), {options})"
     )

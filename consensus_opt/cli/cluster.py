@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from consensus_opt.autotune.ladder import Link
+from consensus_opt.transports.link import Link
 
 BASELINES = {
     "torch": "DDP",
@@ -21,7 +21,7 @@ class Cluster:
     Under every engine a node is one worker. What happens inside it is part of a step on one node.
 
     Attributes:
-        through_horovod: Whether Horovod's own transport carries the rounds, in place of gloo.
+        through_horovod: Whether Horovod's own transport carries our messages, in place of gloo.
     """
 
     nodes: int
@@ -43,16 +43,9 @@ class Cluster:
         return self.cycle * self.through_horovod + 2 * self.latency
 
     @property
-    def round_trips(self) -> float:
-        """The least seconds of a round. Horovod and MPI send its header and its phases in turn."""
-        phases = 1 if self.nodes == 2 else 2
-        is_in_turn = self.through_horovod or self.engine == "mpi"
-        return self.host_message * (1 + phases if is_in_turn else 1)
-
-    @property
     def link(self) -> Link:
-        """The link of our messages."""
-        return Link(self.bandwidth, self.round_trips)
+        """The link of our messages. Between more than two nodes, a bucket crosses it twice."""
+        return Link(self.bandwidth, self.host_message * (1 if self.nodes == 2 else 2))
 
     def all_reduce(self, size: float) -> float:
         """Return the seconds of a ring all-reduce of ``size`` bytes."""

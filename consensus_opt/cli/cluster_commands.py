@@ -13,11 +13,7 @@ lazy from consensus_opt.verify import job, rows, table
 
 _ENGINES = click.Choice(list(BASELINES))
 _MAX_NODES = 16_384
-_OPTIMIZER = click.option(
-    "--optimizer",
-    type=advice.optimizer_name,
-    help="Your optimizer: adam, sgd, muon, or a name such as lion.  [default: adam]",
-)
+_OPTIMIZER = click.option("--optimizer", hidden=True, expose_value=False)  # all get the same plan
 
 
 @click.command("plan", short_help="Recommend a method for a link that you describe.")
@@ -41,7 +37,6 @@ def show_plan(
     bandwidth: float,
     latency: float,
     step_time: float,
-    optimizer: str | None,
     engine: str,
 ) -> None:
     """Compute a bound on each method's step, and show how to start the best.
@@ -50,10 +45,10 @@ def show_plan(
 
     \b
         consensus-opt plan --nodes 2 --gpus 8 --bandwidth 1Gbit \\
-            --params 25.6M --step-time 70ms --optimizer sgd
+            --params 25.6M --step-time 70ms
     """  # noqa: D301
     cluster = Cluster(nodes, gpus, bandwidth, latency, engine)
-    click.echo(advice.advise(cluster, params, step_time, optimizer))
+    click.echo(advice.advise(cluster, params, step_time))
 
 
 @click.command("check", short_help="Measure the link between nodes, and recommend a method.")
@@ -68,7 +63,6 @@ def show_check(
     params: int | None,
     step_time: float | None,
     engine: str | None,
-    optimizer: str | None,
     timeout: float,
 ) -> None:
     """Check that a job's ranks connect, measure their link, and recommend a method.
@@ -95,7 +89,7 @@ def show_check(
     elif params and step_time:
         measured = len(found.nodes), len(found.nodes[0]), link.bandwidth, link.latency
         cluster = Cluster(*measured, engine, found.backend == horovod_guards.BACKEND)
-        plan = advice.advise(cluster, params, step_time, optimizer)
+        plan = advice.advise(cluster, params, step_time)
     else:
         plan = "To get a method recommended, add --params and --step-time."
     click.echo(f"{found.describe()}\n\n{plan}")

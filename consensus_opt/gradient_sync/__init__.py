@@ -15,6 +15,7 @@ hold bitwise identical gradients. ``reference`` has this in plain arithmetic. Fr
   ``checksums`` of the parameters, in which ``differences`` finds the workers that differ.
   ``checker`` connects it to the optimizer or the hook.
 - ``exchange``: starts and counts the buckets, and saves their residuals.
+- ``link``: probes the link, for ``auto/`` and ``low_rank/``, which have exchanges of their own.
 - ``messages``: encodes, sends, averages and decodes one bucket; ``exact`` all-reduces it.
 - ``stages``: the threads and streams on which that runs beside the backward pass.
 - ``layout``: which rank sends which blocks, and which node averages them.

@@ -2,18 +2,37 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakSet
 
 import torch
 from torch import Tensor
 
+from consensus_opt.methods import Method
 from consensus_opt.rounds.monitoring.run_log import RunLog
 from consensus_opt.rounds.monitoring.stragglers import with_step_times
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord
 from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports.tensors import is_capturing
 from consensus_opt.transports.transport import Transport
+
+
+class PassTimes(NamedTuple):
+    """The seconds from the end of one backward pass to the end of the next.
+
+    Attributes:
+        number: That of the later pass; 0 if none has been timed.
+        busy: Those in which the rank has computed.
+        waiting: Those in which it has waited for our messages.
+    """
+
+    number: int = 0
+    busy: float = 0.0
+    waiting: float = 0.0
+
+    @property
+    def seconds(self) -> float:
+        return self.busy + self.waiting
 
 
 class Checker:
@@ -28,10 +47,10 @@ class Checker:
         stored_values: Returns the tensors that hold a parameter's values on this rank, for those
             parameters that an engine shards itself, or for which it keeps master weights.
         comparisons: A ``Comparison`` for each source of buckets, such as each DDP.
-        request: The number of the survey for which this rank's ``auto()`` asks, or 0.
-        granted: The highest request in the latest pass, if all ranks had data in it.
-        is_urgent: Whether each step without a survey may be dear, so that no message is left out.
-        is_in_join: Whether the script uses DDP's ``join()``, in which ranks cannot stop together.
+        own_times: What this rank's next message tells ``auto()`` on the other ranks.
+        agreed_times: The times of all ranks in the latest messages, merged as ``Header`` does.
+        is_urgent: Whether ``auto()`` needs the times of each pass, so that no message is left out.
+        log: Gets the results, and the choices of ``auto()``.
         timer: Times the steps, and has the times of the other workers from their messages.
     """
 
@@ -39,21 +58,20 @@ class Checker:
         self.timer = StepTimer()
         self.is_on = False
         self.compares = True
-        self.request = 0
-        self.granted = 0
+        self.own_times = self.agreed_times = PassTimes()
         self.is_urgent = False
-        self.is_in_join = False
+        self.log = RunLog()
         self.expects_identical = True
         self.step = 1
         self.names: dict[int, str] = {}
         self.stored_values: Callable[[], Mapping[Tensor, list[Tensor]]] = dict
         self.comparisons: WeakSet[Any] = WeakSet()
 
-    def turn_on(self, log: RunLog, shards: Transport) -> None:
-        """Compare the ranks of the exchange, with these other shards, and report to this log."""
-        self.log = log
+    def follow(self, method: Method, shards: Transport) -> None:
+        """Compare the ranks of the exchange and these other shards, if the method needs that."""
         self.shards = shards
-        self.is_on = True
+        self.compares = method.check_identical
+        self.is_on = method.check_identical or method.auto is not None
 
     def with_times(self, record: RoundRecord, device: torch.device) -> RoundRecord:
         """End a step; add the workers' times and the wait in the script's calls to its record."""

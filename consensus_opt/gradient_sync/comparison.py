@@ -10,12 +10,13 @@ that all ranks have read. A check has three phases:
 3. The next pass sends them behind its last bucket. If no update has come, or a GPU has not
    delivered them yet, the following pass tries again.
 
-Between checks a message has only its header, which tells the other ranks of a load, and lets
-``auto()`` ask them for a survey. A load shows as an unusual number of in-place writes. It may have
-to wait for the next regular check if it goes through ``.data``, takes the place of an update, or
-concerns only an optimizer that we do not wrap.
+Between checks a message has only its header, which tells the other ranks of a load, and gives
+``auto()`` their times. A load shows as an unusual number of in-place writes. It may have to wait
+for the next regular check if it goes through ``.data``, takes the place of an update, or concerns
+only an optimizer that we do not wrap.
 """
 
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -27,6 +28,7 @@ from torch import Tensor
 
 from consensus_opt.backends.gradients.edits import version
 from consensus_opt.gradient_sync import differences
+from consensus_opt.gradient_sync.checker import PassTimes
 from consensus_opt.gradient_sync.checksums import ABSENT, Checksums
 from consensus_opt.gradient_sync.differences import Header, Rows
 from consensus_opt.gradient_sync.exchange import Exchange
@@ -111,13 +113,13 @@ class Comparison:
         if self._captured or is_captured:
             self._captured = parameters
             return ended
-        self._start_pass(parameters, has_data)
-        return Then(ended, partial(self._end_pass, parameters, has_data))
+        self._start_pass(parameters)
+        return Then(Then(Done(), partial(self._end_pass, parameters, has_data)), ended.wait)
 
     def stand_in_for_replay(self) -> None:
         """Count a step as a pass once a CUDA graph exists, because replays run no Python."""
         if self._captured:
-            self._start_pass(self._captured, has_data=True)
+            self._start_pass(self._captured)
             self._end_pass(self._captured, has_data=True)
 
     @property
@@ -140,7 +142,7 @@ class Comparison:
         check.checksums = Checksums(values)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _start_pass(self, parameters: Sequence[Tensor], has_data: bool) -> None:
+    def _start_pass(self, parameters: Sequence[Tensor]) -> None:
         self._passes += 1
         self._receive()
         if self._check is not None and self._passes >= self._check.deadline:
@@ -148,7 +150,7 @@ class Comparison:
         self.has_loaded |= self._detector.has_unusual_writes(parameters)
         interval = _NCCL_HEADER_INTERVAL if self._exchange.across.waits_on_device else 1
         if self._check is not None or self._checker.is_urgent or self._passes % interval == 0:
-            self._send(has_data)
+            self._send()
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _end_pass(self, parameters: Sequence[Tensor], has_data: bool) -> None:
@@ -167,10 +169,13 @@ class Comparison:
             deadline = self._passes + _PATIENCE if has_data else following
             self._check = _Check(parameters, has_data, deadline)
 
-    def _own_message(self, has_data: bool) -> Rows:
+    def _own_message(self) -> Rows:
         checker = self._checker
-        busy = round(1e6 * checker.timer.busy)
-        header = Header(checker.step, self.has_loaded, False, checker.request, has_data, busy)
+        timed, *seconds = checker.own_times
+        computing, waiting, busy = (
+            math.ceil(1e6 * each) for each in (*seconds, checker.timer.busy)
+        )
+        header = Header(checker.step, self.has_loaded, False, timed, computing, waiting, busy)
         self.has_loaded = False
         check = self._check
         if check is None:
@@ -180,10 +185,10 @@ class Comparison:
         return differences.message(check.checksums.read(), header._replace(has_checksums=True))
 
     @torch.inference_mode(False)  # another thread writes to the rows
-    def _send(self, has_data: bool) -> None:
+    def _send(self) -> None:
         """Merge the messages inside the worker, and start to gather those of all workers."""
         checker = self._checker
-        own = self._own_message(has_data)
+        own = self._own_message()
         with self._exchange.waiting(_HOST):
             if checker.shards.size > 1:
                 of_shards = checker.shards.gather(torch.from_numpy(own))
@@ -208,7 +213,8 @@ class Comparison:
             pending.wait()
         self._checker.log.read_check(find_difference)
         header = Header.of(rows)
-        self._checker.granted = header.request if header.has_data else 0
+        times = PassTimes(header.timed, header.computing / 1e6, header.waiting / 1e6)
+        self._checker.agreed_times = times
         busy = enumerate(rows[:, -1].tolist())
         self._checker.timer.of_workers = {worker: each / 1e6 for worker, each in busy if each}
         if header.has_checksums:

@@ -81,7 +81,6 @@ class BucketHook:
     def _end_pass(self, ddp: DDP) -> None:
         averaged = [p for p in ddp._module_parameters if id(p) in self._averaged]
         has_data = is_in_backward() or not ddp._join_config.enable
-        self.exchange.checker.is_in_join |= ddp._join_config.enable
         compared = self._comparison.start(averaged, has_data)
         self._finish()
         compared.wait()

@@ -27,28 +27,33 @@ class Header(NamedTuple):
         step: The current step. A rank that has joined lags behind the others.
         has_loaded: Whether something was loaded since the last message.
         has_checksums: Whether the message has its checksums, which a GPU may deliver later.
-        request: The number of the survey for which ``auto()`` asks; 0 if it asks for none.
-        has_data: Whether the ranks will take a step after this pass, and so can join a survey.
+        timed: For ``auto()``, the number of the latest pass that all of the ranks have timed.
+        computing: The microseconds for which the slowest of them has computed in that pass.
+        waiting: The least that any of them has waited in it. The others have also waited for that
+            rank, and not only for the link.
         busy: The microseconds for which the slowest of the ranks has computed in a recent step.
     """
 
     step: int
     has_loaded: bool
     has_checksums: bool
-    request: int = 0
-    has_data: bool = True
+    timed: int = 0
+    computing: int = 0
+    waiting: int = 0
     busy: int = 0
 
     @classmethod
     def of(cls, rows: Rows) -> Header:
         """Merge the headers of several messages."""
-        steps, loaded, complete, requests, have_data, busy = rows[:, -len(cls._fields) :].T
+        columns = rows[:, -len(cls._fields) :].T
+        steps, loaded, complete, timed, computing, waiting, busy = columns
         return cls(
             step=int(steps.max()),
             has_loaded=bool(loaded.any()),
             has_checksums=bool(complete.all()),
-            request=int(requests.max()),
-            has_data=bool(have_data.all()),
+            timed=int(timed.min()),
+            computing=int(computing.max()),
+            waiting=int(waiting.min()),
             busy=int(busy.max()),
         )
 

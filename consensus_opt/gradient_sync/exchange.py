@@ -29,13 +29,10 @@ from consensus_opt.gradient_sync.storage import Storage
 from consensus_opt.log import LOG
 from consensus_opt.methods.method import EXACT_BITS
 from consensus_opt.migrations.residuals import Resharding
-from consensus_opt.rounds.monitoring.data_skew import GradientSketch
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.tensors import is_capturing, without_autocast
 from consensus_opt.transports.transport import Done, Pending, SoloTransport, Then, Transport
 
-FRUGAL_PASSES = 9
-"""After so many passes in 2 bits, the 11 that DDP needs before a CUDA graph include usual ones."""
 type Messages = BucketMessages | ExactMessages
 _STAGES: WeakKeyDictionary[Transport, Stages] = WeakKeyDictionary()
 """The stages of each transport, which all exchanges on that transport share.
@@ -59,17 +56,13 @@ class Exchange:
         sums: Set it to a list to measure the quantization error. Each bucket then appends a tensor
             with the squared norms of its error and of its gradients. None measures nothing.
         timing: Returns a context manager that times how long a device waits.
-        holds_buckets: Whether buckets leave the node only once one of them is waited for.
-        frugal_values: The values still to be sent in 2 bits, as ``auto()`` does at its start.
         checker: Sets up the check that the workers are identical, which is off at first.
-        sketch: If set, it gets this rank's own gradients before they are averaged.
         storage: Finds the weights that belong to the gradients; the route sets it.
         shards: Reaches the ranks that hold the other shards of this worker.
     """
 
     def __init__(self, bits: int) -> None:
-        self.bits = self.latest_bits = bits
-        self.frugal_values = 0
+        self.bits = bits
         self.bytes_sent = 0
         self.plain_bytes = 0
         self.count = 0
@@ -77,9 +70,7 @@ class Exchange:
         self.wait_seconds = 0.0
         self.sums: list[Tensor] | None = None
         self.timing: Callable[[torch.device], AbstractContextManager[Any]] = nullcontext
-        self.holds_buckets = False
         self.checker = Checker()
-        self.sketch: GradientSketch | None = None
         self.storage = Storage()
         self.shards: Transport = SoloTransport()
         self._captured: dict[str, Messages] = {}
@@ -129,6 +120,16 @@ class Exchange:
         return self.place.workers * self.place.ranks
 
     @property
+    def is_exact(self) -> bool:
+        """Whether buckets are all-reduced as they are."""
+        return self.bits == EXACT_BITS
+
+    @property
+    def looks_ahead(self) -> bool:
+        """Whether training passes are to get offsets, as low-rank gradients need."""
+        return False
+
+    @property
     def is_captured(self) -> bool:
         """Whether a CUDA graph has captured buckets, which its replays will go on sending."""
         return bool(self._captured)
@@ -145,16 +146,11 @@ class Exchange:
         ``parameters`` has the parameter of each, unless the bucket is no part of a backward pass.
         """
         place = self.place
-        if self.sketch is not None and not is_capturing(flat.device):
-            views = flat.split_with_sizes([each.size for each in gradients], -1)
-            self.sketch.add({each.name: view for each, view in zip(gradients, views, strict=True)})
         reduced: Pending = Done()
         if place.ranks > 1:  # the node first averages in full precision
             reduced = self.inside.start_mean(flat, flat)
         if place.workers == 1:
             return reduced
-        self.latest_bits = 2 if self.frugal_values and not is_capturing(flat.device) else self.bits
-        self.frugal_values = max(0, self.frugal_values - flat.shape[-1])
         bucket = self._prepare(flat, tuple(gradients), parameters)
         if is_capturing(flat.device):
             self._opened().first.keep_for_replays(bucket)
@@ -175,11 +171,7 @@ class Exchange:
             if isinstance(bucket, BucketMessages):
                 layout = bucket.layout
                 vote = self._resharding.start(layout, self._residuals, self.inside, self.across)
-            if self.holds_buckets and not is_capturing(flat.device):
-                pending = stages.hold(start, flat.device)
-            else:
-                stages.release()
-                pending = start()
+            pending = start()
         return Then(Done(), partial(self._finish, Then(vote, pending.wait), bucket))
 
     def _suits_ring(self, flat: Tensor, across: PointToPoint) -> bool:
@@ -187,14 +179,14 @@ class Exchange:
 
         A sum of two values does not depend on their order. Half precision would be sent as fp32.
         """
-        is_exact_pair = self.bits == EXACT_BITS and self.ranks == 2
+        is_exact_pair = self.is_exact and self.ranks == 2
         return is_exact_pair and across.announces_receives and flat.itemsize >= 4
 
     def _prepare(
         self, flat: Tensor, gradients: tuple[Gradient, ...], parameters: Sequence[Any]
     ) -> Messages:
         """Return the messages that average a bucket."""
-        if self.bits == EXACT_BITS:
+        if self.is_exact:
             return ExactMessages(flat, self.place)
         layout = self._layout(gradients, flat.device)
         residuals = self._own_residuals()
@@ -234,10 +226,10 @@ class Exchange:
     def _layout(self, gradients: tuple[Gradient, ...], device: torch.device) -> Layout:
         """Return the layout of a bucket, which is cached until its gradients are regrouped."""
         layout = self._layouts.get(gradients[0].name)
-        wanted = gradients, self.latest_bits, device
+        wanted = gradients, self.bits, device
         if layout is None or (layout.gradients, layout.bits, layout.device) != wanted:
             refuse_capture(device)
-            layout = Layout(gradients, self.latest_bits, self.place, device)
+            layout = Layout(gradients, self.bits, self.place, device)
             self._layouts |= dict.fromkeys((each.name for each in gradients), layout)
         return layout
 
@@ -274,9 +266,13 @@ class Exchange:
         if stages.first.waits_on_device:  # gloo carries them, beside the buckets of NCCL
             return stages.first.start_gather(own, rows)
         sends = [own.view(torch.uint8)] * len(rows)
-        send = partial(stages.outgoing.start_all_to_all, sends, rows.view(torch.uint8).unbind())
-        stages.release()
-        return stages.start(send, lambda sent: sent, own.device)
+        return self.start_all_to_all(sends, rows.view(torch.uint8).unbind())
+
+    def start_all_to_all(self, sends: Sequence[Tensor], receives: Sequence[Tensor]) -> Pending:
+        """Start to swap bytes with the other workers, behind the started buckets."""
+        stages = self._opened()
+        send = partial(stages.outgoing.start_all_to_all, sends, receives)
+        return stages.start(send, lambda sent: sent, sends[0].device)
 
     @contextmanager
     def waiting(self, device: torch.device) -> Iterator[None]:

@@ -109,9 +109,11 @@ class QuantizedState:
         self._hook = BucketHook(ddp, self._exchange)
         self._announcer.is_announced = False
         self._start_log(ddp)
-        if self._method.check_identical and self._exchange.ranks > 1:
-            checker = self._exchange.checker
-            checker.turn_on(self._connection.log, SoloTransport())
+        checker = self._exchange.checker
+        checker.log = self._connection.log
+        if self._exchange.ranks > 1:
+            checker.follow(self._method, SoloTransport())
+        if checker.is_on:
             _CHECKERS.add(checker)
             _watch_optimizers()
         return self._hook

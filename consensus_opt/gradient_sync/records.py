@@ -47,7 +47,7 @@ class StepRecorder:
         self._totals = totals
         self._update_error(exchange.sums)
         exchange.sums = None if self._steps % _ERROR_INTERVAL else []
-        bits = exchange.latest_bits
+        with_scales = 8 * row_bytes(exchange.bits) / BLOCK
         record = RoundRecord(
             step=clock,
             round=number or clock,
@@ -63,7 +63,7 @@ class StepRecorder:
             wait_seconds=wait_seconds,
             ddp_step_bytes=plain_bytes if exchange.is_under_ddp else None,
             due_step=clock,
-            bits=bits if bits == EXACT_BITS else 8 * row_bytes(bits) / BLOCK,  # with the scales
+            bits=EXACT_BITS if exchange.is_exact else with_scales,
             quantization_error=self._error,
         )
         return replace(record, **exchange.figures())

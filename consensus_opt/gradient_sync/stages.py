@@ -6,7 +6,6 @@ The two that send have a transport each, on which all ranks post their messages 
 With NCCL all stages are queued on a side stream instead.
 """
 
-from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, NamedTuple
@@ -68,27 +67,6 @@ class Stages:
         self._sender = _Stage()
         self._receiver = _Stage()
         self._decoder = _Stage()
-        self._held: deque[Callable[[], None]] = deque()
-
-    def hold(self, start: Callable[[], Pending], device: torch.device) -> Pending:
-        """Call ``start`` only at the next wait for a held bucket, or at :meth:`release`."""
-        ready = torch.cuda.current_stream(device).record_event() if device.type == "cuda" else None
-        started: list[Pending] = []
-
-        def begin() -> None:
-            _wait_for(ready, device)
-            started.append(start())
-
-        def wait() -> None:
-            self.release()
-            started.pop().wait()
-
-        self._held.append(begin)
-        return Then(Done(), wait)
-
-    def release(self) -> None:
-        while self._held:
-            self._held.popleft()()
 
     def start(
         self,

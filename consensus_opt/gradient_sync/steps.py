@@ -4,7 +4,6 @@ The method changes how gradients cross the link, and nothing else. So it leaves 
 that the plain library leaves alone, and no step makes a collective call of its own.
 """
 
-from functools import partial
 from typing import Any
 
 import torch
@@ -19,17 +18,14 @@ from consensus_opt.gradient_sync.records import StepRecorder
 from consensus_opt.gradient_sync.replays import Replays
 from consensus_opt.gradient_sync.start import Postponed, broadcast_matching
 from consensus_opt.methods import Method
-from consensus_opt.methods.method import EXACT_BITS
 from consensus_opt.migrations.state_dicts import upgrade
 from consensus_opt.patching import WeakHook
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.broadcast import Broadcast
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.engine import Engine
-from consensus_opt.rounds.extensions.extension import Step, sample_gradients
-from consensus_opt.rounds.extensions.trust_ratio import TrustRatio
+from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.keeper import Keeper
-from consensus_opt.rounds.monitoring.data_skew import GradientSketch
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.state_dict.format import RESIDUALS, peak_lr_of, to_dict
@@ -60,8 +56,6 @@ class GradientSteps(Keeper):
         self.exchange = exchange_for(method)
         self.exchange.timing = self.context.timer.waiting
         self._recorder = StepRecorder(self.exchange)
-        if method.auto is not None and method.gradient_bits != EXACT_BITS:  # that has to be lean
-            self.sketch = self.exchange.sketch = GradientSketch()
 
     @property
     def are_identical(self) -> bool:
@@ -78,7 +72,7 @@ class GradientSteps(Keeper):
 
     @property
     def needs_own_state(self) -> bool:
-        return self.context.saves_method or self.context.method.auto is not None
+        return self.context.saves_method
 
     # ------------------------------------------------------------------ the start
 
@@ -112,14 +106,13 @@ class GradientSteps(Keeper):
         self.exchange.timing = self.context.timer.waiting
         self.exchange.checker.step = self.state.clock + 1
         self._follows_change = True
-        # auto() changes between two steps, so the very first one tells a replay.
-        self._may_be_replayed = old.has_local_steps and self.context.method.auto is not None
 
     def route_gradients(self) -> None:
         """Let the backward pass hand its gradients to the exchange.
 
         Stacked workers need no hook, because ``step()`` averages their gradients.
         """
+        self.exchange.checker.log = self.monitor.log
         if self.exchange.ranks == 1 or self.context.transport.batch:
             return
         for device in {p.device for p in self.context.engine.parameters() if p.is_cuda}:
@@ -127,8 +120,7 @@ class GradientSteps(Keeper):
         self.exchange.shards = self.context.shards
         self.route.across_workers(self.exchange)
         self.begin_call()
-        if self.context.method.check_identical or self.context.method.auto is not None:
-            self._turn_on_check()
+        self._set_up_check()
 
     def open(self) -> None:
         self.exchange.open()
@@ -137,11 +129,10 @@ class GradientSteps(Keeper):
     def close(self) -> None:
         self.exchange.close()
 
-    def _turn_on_check(self) -> None:
+    def _set_up_check(self) -> None:
         context = self.context
         checker = self.exchange.checker
-        checker.turn_on(self.monitor.log, context.shards)
-        checker.compares = context.method.check_identical
+        checker.follow(context.method, context.shards)
         self.monitor.log.set_rank(context.job)  # a rank without data never starts its log
         parameters = (p for model in context.inventory.models for p in model.parameters())
         checker.names |= {id(p): name for name, p in context.inventory.named(parameters).items()}
@@ -218,29 +209,6 @@ class GradientSteps(Keeper):
             start = self.checks.before_round(Call.ENDED, self.state, lr, may_go_ahead=False)
         return start.agreed.call
 
-    # ------------------------------------------------------------------ for auto()
-
-    def ask_for_survey(self, number: int, is_urgent: bool) -> None:
-        self.exchange.checker.request = number
-        self.exchange.checker.is_urgent = is_urgent
-
-    @property
-    def granted_survey(self) -> int:
-        return self.exchange.checker.granted
-
-    def prepare_first_step(self, frugal_values: int) -> None:
-        self.exchange.frugal_values = frugal_values
-        self.exchange.holds_buckets = True  # or its messages would hide its computation
-
-    def why_method_stays(self) -> str:
-        if self.exchange.checker.is_in_join:
-            return "the script uses DDP's join(), in which its ranks cannot stop together"
-        return "a CUDA graph has captured the exchange of gradients" * self.exchange.is_captured
-
-    @property
-    def is_frugal(self) -> bool:
-        return self.exchange.latest_bits == 2
-
     # ------------------------------------------------------------------ checkpoints
 
     def agree_on_clock(self) -> None:
@@ -286,13 +254,6 @@ class GradientSteps(Keeper):
         if self._replays is not None:
             self._replays.before_update(context.inventory.shared())
         self.exchange.checker.before_update()
-        if self.trust_ratio is not None and self.trust_ratio.is_found is None:
-            note = partial(self.trust_ratio.note_gradients, context.transport.batch)
-            sample_gradients(step, note)
-
-    def expose(self) -> None:
-        self.context.timer.note_exposure()
-        self.exchange.holds_buckets = True
 
     def _begin_first_step(self) -> None:
         context = self.context
@@ -305,12 +266,10 @@ class GradientSteps(Keeper):
             self._postponed.forget()
             advice = advice_on_buffers(watch.found) if context.transport.size > 1 else ""
         self.monitor.start_log(context, self.state, advice)
-        if context.method.auto is not None and context.transport.size > 1:
-            self.trust_ratio = TrustRatio(context.engine.base_optimizer)
 
     def _average_stacked(self) -> None:
         """Average the gradients of stacked workers, each parameter as a bucket of its own."""
-        if self.context.method.low_rank is not None and not self.exchange.count:
+        if self.exchange.looks_ahead and not self.exchange.count:
             self.exchange.say("Stacked workers cannot look ahead, so gradients travel in 4 bits.")
         for name, parameter in self.context.inventory.shared().items():
             if parameter.grad is None:
@@ -320,15 +279,11 @@ class GradientSteps(Keeper):
             reals = torch.view_as_real(dense) if dense.is_complex() else dense
             rows = reals.view(len(reals), reals[0].numel())
             self.exchange.start(rows, [Gradient.of(name, dense[0])]).wait()
-        self.exchange.checker.granted = self.exchange.checker.request
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     @without_autocast()
     def after_update(self, step: Step) -> None:
         """Count the step, and record what its backward passes have sent."""
-        if self.trust_ratio is not None and self.trust_ratio.is_found is None:
-            self.trust_ratio.judge(rate=1.0)
-        self.exchange.holds_buckets = False
         self._mark_moved()
         self.skip_step()
         self.exchange.checker.step = self.state.clock + 1

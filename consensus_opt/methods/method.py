@@ -69,7 +69,7 @@ class Method:
             or exactly in 32. There are no rounds then, so all other fields keep their defaults.
         check_identical: False turns off the check that quantized gradients keep workers identical.
         exact_mean: False sends the mean model in few bits, if the workers send one-bit messages.
-        auto: The settings of ``auto()``, if the job chooses its method itself.
+        auto: The settings of ``auto()``, which starts with ``gradient_bits=4`` and then chooses.
         round_trip: The steps from the launch of a streamed round until it is applied and the next
             begins. Above 1, ``timing`` has to be ``PostLocal(1, round_trip)``.
         low_rank: The settings of ``low_rank_gradients()``, whose factors have ``gradient_bits=4``.
@@ -90,7 +90,7 @@ class Method:
     gradient_bits: int | None = None
     check_identical: bool = field(default=True, repr=False)  # it changes no result
     exact_mean: bool = field(default=True, repr=False)  # it does not change the training
-    auto: Auto | None = field(default=None, repr=False)  # it only leads to the next method
+    auto: Auto | None = None
     round_trip: int = field(default=1, repr=False)  # the timing shows it
     low_rank: LowRank | None = None
 
@@ -182,6 +182,11 @@ class Method:
         return self.gradient_bits is not None
 
     @property
+    def may_send_factors(self) -> bool:
+        """Whether the workers send low-rank gradients, or may choose to."""
+        return self.low_rank is not None or (self.auto is not None and self.auto.max_gap > 0)
+
+    @property
     def needs_identical_workers(self) -> bool:
         """Whether the workers have to begin from one model: nothing would remove a difference."""
         return self.keeps_workers_identical or bool(self.keeps)
@@ -193,6 +198,8 @@ class Method:
     @property
     def name(self) -> str:
         """The recipe that makes methods of this kind."""
+        if self.auto is not None:
+            return "auto"
         if self.gradient_bits:
             return "quantized_gradients" if self.low_rank is None else "low_rank_gradients"
         if self.pushes:
@@ -286,6 +293,11 @@ class Method:
             raise ValueError(
                 f"low_rank is {self.low_rank!r} and gradient_bits is {bits!r}; they must be a "
                 "LowRank and 4; write low_rank_gradients()"
+            )
+        if self.auto is not None and (bits != 4 or self.low_rank is not None):
+            raise ValueError(
+                f"auto is {self.auto!r}, which chooses how gradients are sent, and the method has "
+                f"gradient_bits={bits!r} and low_rank={self.low_rank!r}; write auto()"
             )
         if bits is None:
             return

@@ -46,14 +46,15 @@ class Options(TypedDict, total=False):
 
 
 def auto(*, max_gap: float = MAX_GAP, link: float | None = None) -> Method:
-    """Measure the link and the data, and go on with the fastest method that keeps DDP's loss.
+    """Keep the workers identical, and send their gradients in the way that suits the link.
 
-    The job starts with identical workers. After a few steps it takes an exact all-reduce, quantized
-    gradients or controlled streaming, and it chooses again if its link or its data change.
+    After a few steps the job takes an exact all-reduce, ``quantized_gradients()`` or
+    ``low_rank_gradients()``: the first that is nearly as fast as the fastest. It chooses again if
+    its link changes.
 
     Args:
-        max_gap: By how much the loss may end above DDP's, going by our benchmarks. A larger gap
-            allows faster methods.
+        max_gap: By how much the loss may end above DDP's, going by our benchmarks. It scales the
+            target of low-rank gradients, which send less with a larger gap. 0 leaves them out.
         link: The time of an fp32 all-reduce between two nodes, in steps. If it is given, nothing is
             timed, so the job is bitwise repeatable.
     """

@@ -12,6 +12,7 @@ from typing import Any
 
 _DDP_HOOK = "backends.ddp_hook:run"
 _BUCKET_HOOK = "gradient_sync.ddp:BucketHook"
+_DROPPED = "migrations.pickles:Dropped"
 MOVED = {
     # Up to 0.2.0.
     "integrations.horovod_engine": {"HorovodEngine": "integrations.horovod.engine:HorovodEngine"},
@@ -28,14 +29,20 @@ MOVED = {
     "quantized._ddp": {"_average": _DDP_HOOK, "_Hook": _BUCKET_HOOK},
     # Up to 0.7.0.
     "integrations.horovod._engine": {"HorovodEngine": "integrations.horovod.engine:HorovodEngine"},
-    "methods._auto": {name: f"methods.auto:{name}" for name in ("Auto", "Decision")},
+    "methods._auto": {"Auto": "methods.auto:Auto", "Decision": _DROPPED},
     "quantized": {},
     "quantized._hook": {
         name: f"gradient_sync.hook:{name}" for name in ("QuantizedState", "quantized_hook")
     },
+    # Up to 0.8.0.
+    "methods.auto": {"Decision": _DROPPED},
 }
 """For each old module below ``consensus_opt``, where its names are today."""
 _OLD_MODULES = {f"consensus_opt.{module}": names for module, names in MOVED.items()}
+
+
+class Dropped:
+    """Stands for an object that the upgrade of its owner leaves out."""
 
 
 def upgrade_optimizer(state: dict[str, Any]) -> dict[str, Any]:
@@ -47,10 +54,21 @@ def upgrade_optimizer(state: dict[str, Any]) -> dict[str, Any]:
 
 
 def upgrade_method(fields: dict[str, Any]) -> dict[str, Any]:
-    """Return the fields of a pickled ``Method``; up to 0.7.0 its timing implied ``round_trip``."""
+    """Return the fields of a pickled ``Method``.
+
+    Up to 0.7.0 its timing implied ``round_trip``. Up to 0.8.0 ``auto()`` had the fields of the
+    method that it had chosen.
+    """
+    if fields.get("auto") is not None and fields["gradient_bits"] != 4:
+        return {"gradient_bits": 4} | {name: fields[name] for name in ("auto", "check_identical")}
     control, timing = (type(fields.get(name)).__name__ for name in ("control", "timing"))
     is_long = (control, timing) == ("Steering", "PostLocal")
     return {"round_trip": fields["timing"].period if is_long else 1} | fields
+
+
+def upgrade_auto(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of a pickled ``Auto``, which up to 0.8.0 had its latest decision."""
+    return {name: value for name, value in fields.items() if name != "decision"}
 
 
 def _find(module: str, name: str) -> object:

@@ -6,7 +6,6 @@ follows at once in ``set_method()``, and after a load in the next step.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from typing import Any
 from weakref import ref
 
@@ -17,6 +16,7 @@ from consensus_opt.gradient_sync.steps import GradientSteps
 from consensus_opt.methods import Method
 from consensus_opt.methods.description.reading import rebuild
 from consensus_opt.methods.description.writing import are_same, describe
+from consensus_opt.migrations.descriptions import is_choice_of_first_method
 from consensus_opt.optimizer.arguments import check_method
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.optimizer.grad_scaler import ScaledStep, scalers_of
@@ -163,28 +163,21 @@ class MethodChanges:
         if remembers_weights and self.has_model and not context.engine.weights():
             self._loads = Loads(self._optimizer(), context.inventory.models[0])
 
-    def follow_saved_method(self, saved: dict[str, Any]) -> bool:
-        """Take the method that a loaded state asks for, and tell whether that is another one.
+    def follow_saved_method(self, saved: dict[str, Any]) -> None:
+        """Take the method that a loaded state asks for.
 
-        A state that names none is from before the first change, or of a job that made none. What
-        ``auto()`` has chosen holds only for a job that is started with ``auto()`` again.
+        A state that names none is from before the first change, or of a job that made none.
         """
         text = saved["history"].get(METHOD)
+        if text is not None and is_choice_of_first_method(text):
+            text = None
         active = self._workers.context.method
-        first = self.first_method or active
-        method = first if text is None else rebuild(text, active)
-        decision = None if method.auto is None else method.auto.decision
-        if decision is not None and first.auto is not None:  # its arguments may have changed
-            method = replace(method, auto=replace(first.auto, decision=decision))
-        elif decision is not None and decision.is_initial:
-            method, text = first, None
+        method = (self.first_method or active) if text is None else rebuild(text, active)
         if not are_same(method, active):
             self._workers.keeper.workers.check(Call.SET_METHOD)
             self.install(self.checked_keeper(method), is_named=text is not None)
-            return True
-        if self._workers.context.saves_method != (text is not None):
+        elif self._workers.context.saves_method != (text is not None):
             self._workers.keeper.configure(saves_method=text is not None)
-        return False
 
     def _make_identical(self) -> None:
         """Give all workers the mean model and moments, and all else from worker 0; collective."""

@@ -1,27 +1,21 @@
-"""The changes of method that a job makes by itself, after the step in which they become due.
-
-``auto()`` chooses the fastest method. Local steps fall back on identical workers where they would
-lose accuracy.
-"""
+"""Local steps fall back on identical workers, after a step that shows a risk to accuracy."""
 
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from typing import Any
 from weakref import proxy
 
 import torch
 
-from consensus_opt.autotune.survey import largest
-from consensus_opt.autotune.tuner import Tuner
 from consensus_opt.gradient_sync.identical import average_differing
-from consensus_opt.methods import Method, recipes
+from consensus_opt.methods import recipes
 from consensus_opt.optimizer.change import MethodChanges
 from consensus_opt.optimizer.views import Workers
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring.risks import WORDING, Risk, ends
 from consensus_opt.rounds.side_by_side import Member
+from consensus_opt.transports.link import largest
 
 
 class Choices:
@@ -30,12 +24,10 @@ class Choices:
     Attributes:
         falls_back: ``verify``, tests and benchmarks turn it off, to study streaming where it loses.
         on_risk: Under ``consensus-opt run``, it takes the reason and lets the whole job fall back.
-        tuner: The part of ``auto()``, from the first step on.
     """
 
     falls_back = True
     on_risk: Callable[[str], None] | None = None
-    tuner: Tuner | None = None
     _member: Member | None = None
 
     def __init__(self, optimizer: Any, workers: Workers, changes: MethodChanges) -> None:
@@ -45,18 +37,10 @@ class Choices:
 
     def restart(self) -> None:
         """Forget what was seen under the last method."""
-        self.tuner = None
         self._member = None
 
     def after_step(self) -> None:
         """Take note of a step, and defer the change that is due until its hooks have run."""
-        keeper = self._workers.keeper
-        if keeper.context.method.auto is not None and keeper.context.transport.size > 1:
-            self.tuner = self.tuner or Tuner(keeper)
-            if self.tuner.note_step(keeper):
-                self._optimizer._defer(self._choose_method)
-            else:
-                self.tuner.prepare_step(keeper)
         self._heed_risks()
 
     def refuse_risk(self) -> None:
@@ -64,41 +48,12 @@ class Choices:
         if self._member is not None and (risk := self._workers.monitor.risk):
             raise self._refusal(risk, "")
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _choose_method(self) -> None:
-        assert self.tuner is not None
-        has_skipped = not self._optimizer.step_applied
-        choice = self.tuner.choose(self._workers.keeper, self._can_stream, has_skipped)
-        if choice is not None:
-            self._follow_choice(choice)
-        self.tuner.prepare_step(self._workers.keeper)
-
-    def _follow_choice(self, choice: Method) -> None:
-        present = self._workers.context.method
-        self._changes.first_method = self._changes.first_method or present
-        if self._changes.first_method.auto is None:
-            choice = _as_set_later(choice)
-        if replace(choice, auto=None) == replace(present, auto=None):
-            self._workers.keeper.configure(method=choice, saves_method=True)
-            return
-        if choice.keeps_workers_identical and self._workers.monitor.data_skew.is_certain:
-            _shrink_second_moments(self._workers.keeper)
-        self._changes.set_method(choice)
-
-    def _can_stream(self) -> bool:
-        try:
-            self._changes.checked_keeper(recipes.controlled_streaming())
-        except TypeError, ValueError, RuntimeError:
-            return False
-        return True
-
     def heed_adalora(self) -> None:
         """Begin with identical workers if the model has AdaLoRA's singular values."""
         context = self._workers.context
         in_models = [*dict(model.named_parameters()) for model in context.inventory.models]
         names = *context.inventory.shared(), *in_models
-        may_differ = self._workers.has_rounds or context.method.auto is not None
-        if not (may_differ and any(".lora_E." in name for name in names)):
+        if not (self._workers.has_rounds and any(".lora_E." in name for name in names)):
             return
         try:
             new = self._changes.checked_keeper(recipes.quantized_gradients())
@@ -166,14 +121,6 @@ class Choices:
             f"{self._workers.state.clock}, because it cannot change to identical workers: "
             f"{obstacle}. Remove that obstacle, or {remedy}{others if risk < Risk.FROZEN else ''}"
         )
-
-
-def _as_set_later(choice: Method) -> Method:
-    """Mark a choice of an ``auto()`` that came from ``set_method()``, so that a resume keeps it."""
-    assert choice.auto is not None
-    assert choice.auto.decision is not None
-    decision = replace(choice.auto.decision, is_initial=False)
-    return replace(choice, auto=replace(choice.auto, decision=decision))
 
 
 def _shrink_second_moments(keeper: Keeper) -> None:

@@ -15,7 +15,6 @@ from warnings import warn
 import torch
 from torch import Tensor, nn
 
-from consensus_opt.autotune.tuner import prepare_start
 from consensus_opt.backends.launch_order import warn_of_unordered_nccl
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.elastic import find_rounds
@@ -482,12 +481,10 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         """
         self._changes.set_method(method)
         self._choices.restart()
-        prepare_start(self._keeper)
 
     def follow_saved_method(self, saved: dict[str, Any]) -> None:
         """Take the method that a loaded ``"consensus"`` entry asks for, without communicating."""
-        if self._changes.follow_saved_method(saved):
-            self._choices.tuner = None
+        self._changes.follow_saved_method(saved)
 
     def steps(
         self, stop: int, *stateful: Any, by_time: bool | float = False, every: int | None = None

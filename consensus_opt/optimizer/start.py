@@ -7,7 +7,6 @@ from weakref import proxy
 
 from torch import Tensor, nn
 
-from consensus_opt.autotune.tuner import prepare_start
 from consensus_opt.compression.checksums import checksum
 from consensus_opt.compression.parameters import compressor
 from consensus_opt.rounds.broadcast import Broadcast
@@ -44,7 +43,6 @@ class Start:
         keeper.checks.start(values, refusal=_LEFT_APART if is_ambiguous else "")
         keeper.start_local([*keeper.context.engine.start_values(), *untrained])
         keeper.expect_ddp()
-        prepare_start(keeper)
 
     def add_models(self, models: Sequence[nn.Module]) -> None:
         """Broadcast new modules from rank 0, unless training has begun."""

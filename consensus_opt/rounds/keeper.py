@@ -24,10 +24,8 @@ from consensus_opt.rounds.common_values import CommonValues
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions import control_variates
 from consensus_opt.rounds.extensions.extension import Step
-from consensus_opt.rounds.extensions.trust_ratio import TrustRatio
 from consensus_opt.rounds.fixed_workers import FixedWorkers
 from consensus_opt.rounds.guard import Guard
-from consensus_opt.rounds.monitoring.data_skew import GradientSketch
 from consensus_opt.rounds.monitoring.monitor import Monitor
 from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.state import Period, State
@@ -50,16 +48,12 @@ class Keeper(ABC):
         has_residuals: Whether each rank of a worker saves other residuals.
         are_identical: Whether all workers are known to hold the same parameters and state.
         broadcast: Which tensors the workers take from rank 0.
-        sketch: Under ``auto()``, it sketches the gradients before identical workers average them.
-        trust_ratio: Likewise, it examines their first updates for the trust ratio of LARS.
     """
 
     has_local_steps = True
     has_residuals = False
     are_identical = False
     broadcast = Broadcast.DEFAULT
-    sketch: GradientSketch | None = None
-    trust_ratio: TrustRatio | None = None
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
         solo = SoloTransport()
@@ -98,13 +92,6 @@ class Keeper(ABC):
     @abstractmethod
     def after_update(self, step: Step) -> None:
         """Do what follows that update."""
-
-    @abstractmethod
-    def expose(self) -> None:
-        """Keep the coming step from overlapping its messages, so that its waits can be timed.
-
-        No result changes. With identical workers, call it on all ranks after the same step.
-        """
 
     @abstractmethod
     def answer(self) -> Call:
@@ -206,29 +193,6 @@ class Keeper(ABC):
     def close(self) -> None:
         """Close those that are this keeper's own, after another has taken over on all ranks."""
 
-    # ------------------------------------------------------------------ for auto()
-
-    def ask_for_survey(self, number: int, is_urgent: bool) -> None:
-        """Name a survey in this rank's next header, or with 0 none."""
-        self.context.diagnostics.request = number
-
-    @property
-    def granted_survey(self) -> int:
-        """The highest number that any rank has named in the latest headers."""
-        return self.monitor.granted
-
-    def prepare_first_step(self, frugal_values: int) -> None:
-        """Let that step be timed, and the first so many values of gradients go in 2 bits."""
-
-    def why_method_stays(self) -> str:
-        """Return what keeps the job from ever changing its method, if anything does."""
-        return ""
-
-    @property
-    def is_frugal(self) -> bool:
-        """Whether the latest gradients went in 2 bits."""
-        return False
-
     # ------------------------------------------------------------------ no-ops without rounds
 
     def sends(self, at: State) -> list[list[Tensor]]:
@@ -238,6 +202,9 @@ class Keeper(ABC):
     def own_parameters(self) -> list[Tensor]:
         """Return those that each worker trains by itself, and gets back after the mean model."""
         return []
+
+    def expose(self) -> None:
+        """Keep the coming step from overlapping its messages, so that its waits can be timed."""
 
     def adopt_largest_clock(self) -> None:
         """Make the next round due at the same time on ranks that have all joined; collective."""

@@ -109,14 +109,9 @@ class _Running:
 
 
 class Stopwatch:
-    """Times laps of steps. While one runs, it learns of every wait in this process.
+    """Times laps of steps. While one runs, it learns of every wait in this process."""
 
-    Args:
-        is_of_job: Whether its laps are the steps of the whole job, which any optimizer exposes.
-    """
-
-    def __init__(self, is_of_job: bool = True) -> None:
-        self.is_of_job = is_of_job
+    def __init__(self) -> None:
         self.running: _Running | None = None
         self._ended: deque[tuple[_Running, _Span, int]] = deque()
         with _LOCK:
@@ -131,10 +126,6 @@ class Stopwatch:
         self.running = None
         if lap is not None:
             self._ended.append((lap, _Span(lap.begun, now(lap.device)), clock))
-
-    def lap(self, clock: int, device: torch.device) -> None:
-        self.stop(clock)
-        self.start(clock, device)
 
     def take(self) -> list[Lap]:
         """Return the laps that the device has finished since the last call; it never blocks."""
@@ -154,9 +145,9 @@ _STOPWATCHES: WeakSet[Stopwatch] = WeakSet()
 _LOCK = threading.Lock()
 
 
-def _running_laps() -> dict[Stopwatch, _Running]:
+def _running_laps() -> list[_Running]:
     with _LOCK:
-        return {each: lap for each in _STOPWATCHES if (lap := each.running) is not None}
+        return [lap for each in _STOPWATCHES if (lap := each.running) is not None]
 
 
 @contextmanager
@@ -173,7 +164,7 @@ def _adding_to(sums: list[tuple[torch.device, _Waits]]) -> Iterator[None]:
 
 def waiting_in_script() -> AbstractContextManager[None]:
     """Time how long the training stands still in a collective call of the script."""
-    laps = _running_laps().values() if threading.current_thread() is threading.main_thread() else ()
+    laps = _running_laps() if threading.current_thread() is threading.main_thread() else ()
     return _adding_to([(lap.device, lap.in_script) for lap in laps])
 
 
@@ -240,7 +231,7 @@ class StepTimer:
         self.computation: Computation | None = None
         self.is_exposure_due = False
         self.latest_round: Any = None
-        self._stopwatch = Stopwatch(is_of_job=False)
+        self._stopwatch = Stopwatch()
         self._seconds = 0.0
         self._busy = 0.0
         self._device_waits = _Waits()
@@ -279,14 +270,14 @@ class StepTimer:
         self.is_exposure_due = self.computation is not None and self.computation.exposes(number)
 
     def note_exposure(self) -> None:
-        """Take note that the running laps do not overlap messages with the script's work."""
+        """Take note that the running lap does not overlap messages with the script's work."""
         self.is_exposure_due = False
-        for stopwatch, lap in _running_laps().items():
-            lap.is_exposed |= stopwatch.is_of_job or stopwatch is self._stopwatch
+        if (lap := self._stopwatch.running) is not None:
+            lap.is_exposed = True
 
     def waiting(self, device: torch.device) -> AbstractContextManager[None]:
         """Time how long the training stands still for the messages that the block waits for."""
-        sums = [(lap.device, lap.waits) for lap in _running_laps().values()]
+        sums = [(lap.device, lap.waits) for lap in _running_laps()]
         if device.type == "cuda":
             sums.append((device, self._device_waits))
         return _adding_to(sums)

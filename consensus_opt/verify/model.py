@@ -89,7 +89,7 @@ class Data:
         if task.has_uneven_columns and len(self._shape) == 2:
             scales /= 2 ** (torch.arange(self._shape[1]) % 5)
             scales[1] = 0
-        has_controller = task.method.name == "controlled_streaming" or task.method.auto is not None
+        has_controller = task.method.name == "controlled_streaming"
         noise = max(1, most // 8) if has_controller else most
         self._pool = _integers(noise, device)
         self._drift = most - noise

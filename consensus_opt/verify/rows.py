@@ -98,14 +98,14 @@ def _between_ranks() -> Iterator[Row]:
     yield Row("FSDP2: quantized gradients", _quantized(engines.fsdp2), needs_torch)
     yield _low_rank("FSDP2", engines.fsdp2, needs_torch)
     yield Row("FSDP2: local steps", _in_shards(engines.fsdp2, engines.fsdp2), needs_torch)
-    yield Row("FSDP2: auto", _auto(engines.fsdp2), needs_torch)
+    yield _auto("FSDP2", engines.fsdp2, needs_torch)
     stages = [partial(zero.train, stage=stage) for stage in range(4)]
     for stage, train in enumerate(stages):
         yield Row(f"ZeRO-{stage}: quantized gradients", _quantized(train), needs_deepspeed)
         yield _low_rank(f"ZeRO-{stage}", train, needs_deepspeed)
     small = [partial(train, reduce_bucket_size=zero.SMALL_BUFFER) for train in stages]
     yield Row("ZeRO: local steps", _in_shards(small[3], small[2]), needs_deepspeed)
-    yield Row("ZeRO: auto", _auto(stages[2]), needs_deepspeed)
+    yield _auto("ZeRO", stages[2], needs_deepspeed)
     yield from _of_backend("MPI", engines.mpi, engines.mpi, needs_mpi)
     over_gloo = partial(engines.horovod, name="gloo")  # the default of quantized gradients
     yield from _of_backend("Horovod", over_gloo, engines.horovod, needs_horovod)
@@ -170,15 +170,17 @@ def _of_backend(name: str, train: Trainer, local: Trainer, needs: list[Check]) -
         "delayed local SGD": partial(check, method=local_sgd(2, delay=1)),
     }
     yield Row(f"{name}: DPPF and local SGD", periodic, needs)
-    yield Row(f"{name}: auto", _auto(train), needs)
+    yield _auto(name, train, needs)
 
 
-def _auto(train: Trainer) -> dict[str, Check]:
-    return {
-        "the real link": partial(auto.check, train=train, is_slow=False),
-        "a slow link": partial(auto.check, train=train, is_slow=True),
-        "data that differ": partial(auto.check, train=train, is_slow=True, has_unequal_data=True),
+def _auto(name: str, train: Trainer, needs: list[Check]) -> Row:
+    check = partial(auto.check, train=train)
+    checks: dict[str, Check] = {
+        "the real link": check,
+        "a fast link": partial(check, link=auto.FAST),
+        "a slow link": partial(check, link=auto.SLOW),
     }
+    return Row(f"{name}: auto", checks, needs, compiles=True)
 
 
 def _quantized(train: Trainer) -> dict[str, Check]:

@@ -57,7 +57,7 @@ class Decisions:
         self._due = FIRST_DECISION
         self._measures: HostCopy | None = None
         self._missed = 0.0
-        self._link = LinkBudget(self._across, self._of_all_ranks)
+        self._link = LinkBudget(exchange, group.device)
         self._said: set[Obstacle] = set()
         self._has_warned = False
         self.has_missed = False
@@ -138,8 +138,7 @@ class Decisions:
         elif most is None or exchange.across.batch:
             return math.inf
         else:
-            of_rank = self._link.hidden_bytes(workers, exchange.checker.timer.busy)
-            payload = of_rank * exchange.place.ranks
+            payload = self._link.hidden_bytes()
         message = payload * workers / (2 * workers - 2)  # as in a ring all-reduce
         return (message - surroundings.other_bytes) * surroundings.share
 

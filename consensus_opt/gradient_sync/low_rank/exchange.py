@@ -43,6 +43,9 @@ class LowRankExchange(Exchange):
     def connect(self, transport: Transport) -> None:
         """Start anew, because other ranks may have no state that matches this one's."""
         super().connect(transport)
+        self._forget_groups()
+
+    def _forget_groups(self) -> None:
         self._groups: dict[Group, Decisions] = {}
         self._plans: dict[tuple[Gradient, ...], Plan | None] = {}  # None without matrices
         self._parameters: dict[str, Any] = {}
@@ -53,6 +56,10 @@ class LowRankExchange(Exchange):
     def close(self) -> None:
         self._passes.remove()
         super().close()
+
+    @property
+    def looks_ahead(self) -> bool:
+        return True
 
     @property
     def groups(self) -> list[Group]:
@@ -181,6 +188,14 @@ class LowRankExchange(Exchange):
                     self._follow(group, decisions)
                 group.prepare_next_pass()
         self._shared = self.storage.share(self._own_offsets)
+
+    def end_pass_without_factors(self) -> None:
+        """End a pass after which no factors are sent: free their state, and keep only the age."""
+        self._loaded_age += 1 + max((each.passes for each in self._groups), default=0)
+        self._loaded.clear()
+        self._drop_plans(list(self._plans))
+        self._passes.remove()
+        self._forget_groups()
 
     def _own_offsets(self) -> Iterator[Offset]:
         for group in self._groups:

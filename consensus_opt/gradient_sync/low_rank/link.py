@@ -1,55 +1,33 @@
 """The budget of ``max_bytes="link"``: what the link carries during a backward pass."""
 
-import time
-from collections.abc import Callable
-
 import torch
-from torch import Tensor
+
+from consensus_opt.gradient_sync.exchange import Exchange
+from consensus_opt.gradient_sync.link import probe_of
+from consensus_opt.transports.transport import SoloTransport
 
 _HIDING = 0.5
 """The share of a step's computation behind which messages travel: most of the backward pass."""
-_FIRST_BYTES, _MOST_BYTES = 1 << 14, 1 << 22
-_ENOUGH_SECONDS = 0.02
+_MOST_BYTES = 1 << 22
 _DECISIONS_PER_PROBE = 16
 
 
 class LinkBudget:
-    """Measures the link from time to time. All ranks make the same calls, and get one result.
+    """Measures the link from time to time. Each shard of a worker does so for its own matrices."""
 
-    Args:
-        across: All-gathers values on the host between the workers.
-        of_all_ranks: All-gathers them between all ranks that have to agree.
-    """
-
-    def __init__(
-        self, across: Callable[[Tensor], Tensor], of_all_ranks: Callable[[Tensor], Tensor]
-    ) -> None:
-        self._across = across
-        self._of_all_ranks = of_all_ranks
+    def __init__(self, exchange: Exchange, device: torch.device) -> None:
+        self._exchange = exchange
+        self._device = device
         self._decisions = 0
         self._bandwidth = 0.0
 
-    def hidden_bytes(self, workers: int, step_seconds: float) -> float:
-        """Return what a rank can send in a step that computes for so long; collective."""
-        if self._decisions % _DECISIONS_PER_PROBE == 0:
-            self._bandwidth = (workers - 1) * self._probe()
+    def hidden_bytes(self) -> float:
+        """Return what the ranks of a node that hold this shard can send in a step; collective."""
+        exchange = self._exchange
+        probe = probe_of(exchange, SoloTransport(), self._device)
+        with exchange.waiting(torch.device("cpu")):
+            if self._decisions % _DECISIONS_PER_PROBE == 0:
+                self._bandwidth = probe.measure(_MOST_BYTES).bandwidth
+            (step_seconds,) = probe.largest([exchange.checker.timer.busy])
         self._decisions += 1
-        return _HIDING * float(self._agreed(step_seconds).max()) * self._bandwidth
-
-    def _probe(self) -> float:
-        """Return the bytes per second that reach each other worker."""
-        empty = min(self._seconds(4), self._seconds(4))
-        size = _FIRST_BYTES
-        while (taken := self._seconds(size)) < _ENOUGH_SECONDS + empty and size < _MOST_BYTES:
-            size *= 4
-        taken = min(taken, self._seconds(size))  # a second one tells a slow link from a hiccup
-        return size / max(taken - empty, taken / 4)
-
-    def _seconds(self, size: int) -> float:
-        """Time a message. An early rank also waits for the late ones, so the least time counts."""
-        begun = time.perf_counter()
-        self._across(torch.zeros(size // 4, dtype=torch.float32, device="cpu"))
-        return float(self._agreed(time.perf_counter() - begun).min())
-
-    def _agreed(self, seconds: float) -> Tensor:
-        return self._of_all_ranks(torch.tensor([[seconds]], dtype=torch.float32, device="cpu"))
+        return _HIDING * step_seconds * self._bandwidth

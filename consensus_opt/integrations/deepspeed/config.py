@@ -196,11 +196,11 @@ def check_quantized(config: Mapping[str, Any], model: nn.Module, method: Method)
     """Raise ``ValueError`` for offloading and MoE layers, which ``quantized_gradients()`` refuses.
 
     Call it before :func:`engine_config`, whose errors recommend another kind of offloading.
-    ``low_rank_gradients()`` takes the kind that they recommend.
+    ``low_rank_gradients()`` and ``auto()`` take the kind that they recommend.
     """
     zero = zero_settings(config)
     offloads = [key for key in _OFFLOADS if _is_used(zero, key)]
-    if offloads and method.low_rank is None:
+    if offloads and not method.may_send_factors:
         given = " and ".join(map(repr, offloads))
         alone = ' with "offload_optimizer": {"device": "cpu"} alone'
         raise _not_quantized(given, "leave out all offloading", alone)

@@ -47,7 +47,7 @@ class _OfIdenticalWorkers(Needs):
             config["zero_optimization"] = {**zero, "reduce_bucket_size": values}
 
     def copies(self, workers: int) -> float:
-        if self.method.low_rank is not None:  # residuals, offsets, and the weights in a pass
+        if self.method.may_send_factors:  # residuals, offsets, and the weights in a pass
             return 3
         return 1 + 1 / workers if workers > 2 else 1
 

@@ -148,8 +148,6 @@ class DistributedOptimizer(ConsensusOptimizer):
         old.configure(transport=alone, guard=Guard(alone, alone))
         old.route.transport = alone
         old.route.within_worker()
-        old.monitor.granted = 0
-        old.monitor.reading = None
         new = keeper_for(old.context.inventory, self.method)
         self._changes.install(new, is_named=old.context.saves_method)
         self._changes.settle()

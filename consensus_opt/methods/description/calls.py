@@ -29,8 +29,6 @@ def as_call(method: Method) -> str:
     Every argument is tried on the recipe, and ``replace`` has the fields that it cannot set.
     """
     recipe = RECIPES[method.name]
-    if method.auto is not None and method.auto.decision is None:
-        recipe = recipes.auto
     found = _settings(method)
     arguments = {key: found[key] for key in keys_of(recipe) if key in found}
     made = _attempt(recipe, arguments)

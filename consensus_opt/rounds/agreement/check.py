@@ -128,7 +128,6 @@ class Check:
             is_ahead=is_ahead,
             notes=diagnostics.notes_checksum,
             risk=max(diagnostics.risks),
-            request=diagnostics.request,
             parts=self.part.size,
             bits=self.part.bits,
             is_resent=is_step and state.launched is not None and context.method.adds_differences,
@@ -243,7 +242,6 @@ class Check:
             agreed = agreed._replace(measurements=rows.double().numpy(), risk=risk)
         if any(map(have_parted, by_rank)):
             agreed = agreed._replace(risk=Risk.FROZEN)
-        agreed = agreed._replace(request=int(max(header.request for header in self.headers)))
         if self._timed is not None:
             agreed = agreed._replace(link=self._link_sample())
         are_finite = not any(header.not_finite for header in self.headers)

@@ -71,7 +71,6 @@ class Header(NamedTuple):
         is_launch: Whether this is a background round, which is launched after an update.
         risk: The worst ``Risk`` that the rank has found.
         frozen: A sketch of frozen weights that have changed, or 0.
-        request: The number of the survey for which this rank's ``auto()`` asks, or 0.
         header_seconds: This and the next fields are the ``RoundTimes`` of the round before.
     """
 
@@ -94,7 +93,6 @@ class Header(NamedTuple):
     is_launch: bool = False
     risk: int = 0
     frozen: float = 0.0
-    request: int = 0
     header_seconds: float = 0.0
     payload_seconds: float = 0.0
     payload_bytes: float = 0.0
@@ -122,7 +120,6 @@ class Agreement(NamedTuple):
         measurements: What streaming measures, shape ``(workers, shards, ranks of a node, k)``.
         link: The times of the round before, if the method needs them.
         risk: The worst ``Risk`` that any rank has found.
-        request: The highest of any rank.
     """
 
     call: Call
@@ -137,7 +134,6 @@ class Agreement(NamedTuple):
     measurements: Matrix | None = None
     link: LinkSample | None = None
     risk: int = 0
-    request: int = 0
 
 
 class Difference(NamedTuple):

@@ -33,7 +33,7 @@ WIDTH = 32
 STEPS = 8
 """The cosine is the mean over all pairs of so many successive steps."""
 THRESHOLD = 0.4
-"""Tuned in ``benchmarks.auto``: streaming lost nothing at a cosine of 0.3, and 5 points at 0.5."""
+"""Streaming lost nothing at a cosine of 0.3, and 5 points at 0.5."""
 _RUNS = 12, 32
 """``is_certain`` looks at so many steps: few for a bias that drift hides, more for a small one."""
 _STANDARD_ERRORS = 14

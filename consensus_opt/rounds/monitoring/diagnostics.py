@@ -44,7 +44,6 @@ class Diagnostics:
             None before the first one.
         notes: What :meth:`note` has got for the next header: the consequence of each thing.
         notes_checksum: That of their values, which the header carries.
-        request: What the next header has in its field of that name.
         examined: The names of the parameters that no round averages, and that have changed.
     """
 
@@ -57,7 +56,6 @@ class Diagnostics:
         self.are_averaged: bool | None = None
         self.notes: dict[str, str | Risk] = {}
         self.notes_checksum = 0
-        self.request = 0
         self.examined: set[str] = set()
         self._warned: set[str] = set()
         self._last_lr = 0.0

@@ -1,6 +1,5 @@
 """``Monitor`` passes the events of an optimizer on to telemetry, the log and warnings."""
 
-import time
 from collections.abc import Sequence
 from dataclasses import replace
 from multiprocessing.util import Finalize
@@ -10,7 +9,6 @@ import torch
 from consensus_opt.backends.route import Route
 from consensus_opt.compression.parameters import model_compressor
 from consensus_opt.methods.steering import Steering
-from consensus_opt.methods.steering_state import Reading
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.monitoring import data_skew, gradient_sample, unaveraged
@@ -41,9 +39,6 @@ class Monitor:
         losses: The training losses for the next record.
         expected_steps: The length of training according to a scheduler; see ``expect_steps``.
         waited: Seconds that the current round has blocked in the foreground.
-        reading: What the latest streamed round has measured.
-        granted: The highest request for a survey of ``auto()`` in that round.
-        began: The host's time before the first forward pass.
         data_skew: What the latest streamed rounds show of the workers' data.
         risk: The worst reason to fall back on identical workers that a round has told all ranks.
         excuses_next_step: Whether that step may be the same on all workers without a warning.
@@ -57,9 +52,6 @@ class Monitor:
         self.losses = MeanLoss()
         self.waited = 0.0
         self.expected_steps: int | None = None
-        self.reading: Reading | None = None
-        self.granted = 0
-        self.began = time.perf_counter()
         self.data_skew = data_skew.DataSkew()
         self.risk = Risk.NONE
         self.excuses_next_step = False
@@ -126,8 +118,7 @@ class Monitor:
 
     def sketch_gradients(self, context: Context, route: Route) -> None:
         """Sketch the gradients of every step, for the rate and to find data that differ."""
-        method = context.method
-        if not (context.has_peers and (method.auto is not None or may_fall_back(method))):
+        if not (context.has_peers and may_fall_back(context.method)):
             return
         batch = context.transport.batch
         # Names would seed other sketches under each engine, and so lead to other rates.
@@ -143,8 +134,6 @@ class Monitor:
         limit = _limit(flight, state, state.steering.limited > self._limited)
         self._limited = state.steering.limited
         record = _record(flight, state, self.waited + flight.waited, limit)
-        self.reading = flight.plan.measured.reading if flight.plan.measured else None
-        self.granted = flight.agreed.request
         if ends(risk := Risk(flight.agreed.risk), context.method):
             self.risk = max(self.risk, risk)
         if flight.plan.measured is not None:
@@ -155,7 +144,7 @@ class Monitor:
         if self._first is not None:
             return
         self.publish(record, context, flight.write_back.parameters)
-        is_users_limit = context.method.auto is None and not _has_default_limit(context)
+        is_users_limit = not _has_default_limit(context)
         if context.job.is_rank_0 and is_users_limit and state.steering.limited == _PATIENCE:
             context.diagnostics.warn_once("limited", _above_target(record))
         is_due = state.rounds <= 4 or state.rounds % 32 == 0  # the check walks the whole model

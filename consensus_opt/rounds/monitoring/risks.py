@@ -68,15 +68,14 @@ WORDING = {
 def may_fall_back(method: Method) -> bool:
     """Tell whether all risks end a method.
 
-    ``auto()`` weighs them itself, and the methods of papers, such as DPPF, run as they are named.
+    The methods of papers, such as DPPF, run as they are named.
     """
-    return method.adds_differences and not method.pushes and method.auto is None
+    return method.adds_differences and not method.pushes
 
 
 def ends(risk: Risk, method: Method) -> bool:
     """Tell whether this risk ends a method with local steps."""
-    is_unknown_to_auto = risk is Risk.BUFFERS and method.auto is not None
-    return risk >= Risk.FROZEN or is_unknown_to_auto or (bool(risk) and may_fall_back(method))
+    return risk >= Risk.FROZEN or (bool(risk) and may_fall_back(method))
 
 
 def most_workers(method: Method) -> float:

@@ -24,12 +24,13 @@ from consensus_opt.advice import UNDER_PREFIX
 from consensus_opt.backends import traffic
 from consensus_opt.log import LOG
 from consensus_opt.methods import Method
+from consensus_opt.methods.description.calls import as_call
 from consensus_opt.rounds.monitoring import gradient_sample, summary
 from consensus_opt.rounds.monitoring.job import JobDescription
 from consensus_opt.rounds.monitoring.script_traffic import ScriptTraffic
 from consensus_opt.rounds.monitoring.stragglers import Stragglers
 from consensus_opt.rounds.monitoring.telemetry import RoundRecord
-from consensus_opt.rounds.monitoring.wording import announced, named, start_line
+from consensus_opt.rounds.monitoring.wording import start_line
 
 ADVICE = (
     "call eval() of the ConsensusOptimizer on all ranks before you evaluate or save, and its "
@@ -163,6 +164,7 @@ class RunLog:
         self._has_ended = False
         # Changes of its method.
         self.methods: dict[str, int] = {}  # 1 for the present one, and 0 for earlier ones
+        self.chosen: Method | None = None  # by auto()
         self.reason_for_change = ""  # if the next change is a fall back
         self._changed_at = 0.0
         self._news: dict[str, Any] = {}  # fields of the next record
@@ -248,38 +250,51 @@ class RunLog:
 
     def _follow(self, job: JobDescription) -> None:
         self._job = job
-        self.methods = dict.fromkeys(self.methods, 0) | {job.method.name: 1}
+        self.methods = dict.fromkeys(self.methods, 0) | {self._name_method(): 1}
+
+    def _name_method(self) -> str:
+        return (self.chosen or self._job.method).name
 
     def change_method(self, job: JobDescription, clock: int) -> None:
         """Keep the totals, and forget the old method's measurements; say so if training runs."""
-        self._news["new_method"] = named(job.method)
+        self.chosen = None
+        self._news["new_method"] = as_call(job.method)
         if not self._began:
             return
         self._follow(job)
         self._changed_at = time.monotonic()
         self._is_resumed = True
         self._last = None
+        self._forget_distance()
+        self._are_averaged = False
+        self._local_ddp_bytes = self._ddp_bytes - self._equal_bytes
+        because = self.reason_for_change and f", because {self.reason_for_change}"
+        self.reason_for_change = ""
+        text = f"After step {clock}, training goes on with {as_call(job.method)}{because}."
+        self._print(logging.WARNING if because else logging.INFO, text)
+
+    def _forget_distance(self) -> None:
         self._measured = None
         self._controlled = None
         self._over_target.clear()
-        self._are_averaged = False
-        self._local_ddp_bytes = self._ddp_bytes - self._equal_bytes
-        if job.method.auto is None or job.method.auto.decision is None:  # else it has its line
-            because = self.reason_for_change and f", because {self.reason_for_change}"
-            self.reason_for_change = ""
-            text = f"After step {clock}, training goes on with {named(job.method)}{because}."
-            self._print(logging.WARNING if because else logging.INFO, text)
 
-    def note_decision(self, line: str, details: str = "", is_news: bool = True) -> None:
-        """Print a line of ``auto()``. The next record gets it too, with the details."""
-        self._print(logging.INFO if is_news else logging.DEBUG, line)
-        self._print(logging.DEBUG, details)
-        self._news["decision"] = f"{line} {details}".strip()
+    def note_choice(self, method: Method, line: str) -> None:
+        """Print the line of ``auto()`` on another method. The next record gets it too."""
+        self._news["decision"] = line
+        if method == self.chosen:
+            return
+        self.chosen = method
+        self._news["new_method"] = as_call(method)
+        self._forget_distance()
+        if self._began:
+            self._follow(self._job)
+            self._print(logging.INFO, line)
+        else:
+            self.add_note(line)
 
     @contextmanager
-    def probing(self, job: JobDescription) -> Iterator[None]:
+    def probing(self) -> Iterator[None]:
         """Count what this block sends as a measurement of the link."""
-        self.set_rank(job)
         self._final_bytes += self._take_traffic()
         yield
         sent = self._take_traffic()
@@ -389,7 +404,7 @@ class RunLog:
             self._controlled = record
         record = replace(
             record,
-            method=job.method.name,
+            method=self._name_method(),
             rank=job.rank,
             workers=job.workers,
             ranks_per_worker=job.ranks_per_worker,
@@ -525,7 +540,7 @@ class RunLog:
         return summary.Totals(
             trainer=self._trainer,
             dense_bytes=self._dense_bytes,
-            method=announced(method),
+            method=f"{as_call(self.chosen)}, chosen by auto()" if self.chosen else as_call(method),
             is_auto=is_auto,
             measured=measured,
             advice="" if is_auto else summary.advice_on_distance(self._over_target, limit),

@@ -43,7 +43,7 @@ class RoundRecord:
         due_step: The step to which the round belongs; before ``step`` only with ``delay``.
         share: The share of the model that each exchange sent.
         is_awaited: Whether the step blocked until the round was applied.
-        method: The name of the method.
+        method: The name of the method, or of the one that ``auto()`` has chosen.
         rank: The number of this process, counted worker by worker; an elastic job can change it.
         workers: Their number in this round.
         ranks_per_worker: The ranks that make up one worker.
@@ -58,11 +58,11 @@ class RoundRecord:
         bits: The bits that the round sent per parameter, on average.
         gradient_bytes: What the script has sent because it still all-reduces its gradients.
         quantization_error: The relative error of this rank's gradients, measured every 16 steps.
-        new_method: In the first record after ``set_method()``, the method with its settings.
+        new_method: In the first record after a change of the method, that method with its settings.
         budget: Under ``max_bytes="link"``, the bytes that a worker can hide behind a step.
         bandwidth: The bytes per second of a worker, from which that budget follows.
         round_trip: The seconds that a header takes, from which it follows too.
-        decision: In the first record after a decision of ``auto()``, its line with all figures.
+        decision: In the first record after a choice of ``auto()``, its line in the log.
         script_seconds: The part of ``idle_seconds`` in the script's own collective calls, which
             only the prefix and our classes for frameworks time.
         loss: Under a method that pushes, this worker's mean training loss since the last record;

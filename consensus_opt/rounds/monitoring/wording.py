@@ -1,10 +1,7 @@
 """The start line, and the words that the log's lines share."""
 
-from dataclasses import replace
-
 from quantiphy import Quantity
 
-from consensus_opt.methods import Method
 from consensus_opt.methods.description.calls import as_call
 from consensus_opt.rounds.monitoring.job import JobDescription
 
@@ -32,7 +29,7 @@ def start_line(job: JobDescription) -> str:
     ranks = counted(job.ranks_per_worker, "rank")
     text = (
         f"Training starts on {counted(job.workers, 'worker')} of {ranks} "
-        f"(backend {job.backend}) with {announced(job.method)}."
+        f"(backend {job.backend}) with {as_call(job.method)}."
     )
     if job.method.gradient_bits and job.method.auto is None and job.workers > 1:
         what = "their gradients" if job.method.low_rank is None else "factors of their gradients"
@@ -67,17 +64,3 @@ def speed(bandwidth: float) -> str:
 
 def _number(value: float) -> str:
     return f"{value:.3g}" if value < 100 else f"{value:,.0f}"
-
-
-def named(method: Method) -> str:
-    """Return a method as ``--method`` takes it; what ``auto()`` has chosen stands by itself."""
-    return as_call(replace(method, auto=None) if _is_chosen(method) else method)
-
-
-def announced(method: Method) -> str:
-    """Return that name, and who has chosen the method."""
-    return named(method) + ", chosen by auto()" * _is_chosen(method)
-
-
-def _is_chosen(method: Method) -> bool:
-    return method.auto is not None and method.auto.decision is not None
