@@ -19,6 +19,7 @@ from consensus_opt.backends.lifelines import patience
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.errors import PeerError
 from consensus_opt.gradient_sync.limits import check_fixed_size
+from consensus_opt.methods.description.calls import as_call
 from consensus_opt.methods.description.writing import describe
 from consensus_opt.optimizer.state_dicts import without_entry
 from consensus_opt.patching import after_import, wrap
@@ -27,7 +28,6 @@ from consensus_opt.prefix.job import LACKS_COMMAND, PrefixedJob
 from consensus_opt.prefix.models import find_model
 from consensus_opt.prefix.notices import place, say, say_on_rank_0
 from consensus_opt.rounds.engine import Engine
-from consensus_opt.rounds.monitoring.wording import named
 from consensus_opt.rounds.state_dict.format import METHOD
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 lazy from consensus_opt.backends import horovod as backend
@@ -254,7 +254,7 @@ def _connect_after_reset(job: PrefixedJob, guards: _Guards, optimizer: Any) -> N
     optimizer.set_method(optimizer.method)  # this connects, and lets auto() time its rung anew
     if optimizer.clock:
         say_on_rank_0(
-            f"After step {optimizer.clock}, training goes on with {named(optimizer.method)}, and "
+            f"After step {optimizer.clock}, training goes on with {as_call(optimizer.method)}, and "
             f"the number of workers is {optimizer.transport.size}."
         )
     if place().size > 1:

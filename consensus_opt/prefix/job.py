@@ -15,7 +15,6 @@ from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt.advice import UNDER_PREFIX
-from consensus_opt.autotune.survey import small_probe
 from consensus_opt.backends import departures, launcher, lifelines, process_groups
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.stores import machine
@@ -37,6 +36,7 @@ from consensus_opt.prefix.notices import NOTICE_SECONDS, Logs, place, say, say_o
 from consensus_opt.prefix.options import Options
 from consensus_opt.rounds.monitoring import run_log
 from consensus_opt.rounds.monitoring.telemetry import Sink
+from consensus_opt.transports.link import small_probe
 
 LACKS_COMMAND = (
     "did not start with consensus-opt run; write it on every node, or after mpirun and srun, and "

@@ -5,7 +5,6 @@ DDP. So each new DDP gets ours at once, and later registrations are redirected t
 bucket arrives, our hook chooses how to average over all ranks.
 """
 
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from inspect import signature
@@ -16,7 +15,6 @@ from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel as DDP
 
-from consensus_opt.autotune.survey import small_probe
 from consensus_opt.backends.ddp_hook import HOOKS, DDPHook, find_hook
 from consensus_opt.gradient_sync.ddp import BucketHook
 from consensus_opt.gradient_sync.hook import QuantizedState, connected_state, quantized_hook
@@ -27,6 +25,7 @@ from consensus_opt.prefix.guarantees.obstacles import UNAVERAGED, UnaveragedPara
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.options import Options
 from consensus_opt.prefix.parameter_keys import by_parameter
+from consensus_opt.transports.link import small_probe
 
 _ALL_REDUCE = default_hooks.allreduce_hook
 _REPLACEABLE = (_ALL_REDUCE, default_hooks.fp16_compress_hook, default_hooks.bf16_compress_hook)
@@ -64,7 +63,6 @@ class PrefixedHook(DDPHook):
     def __init__(self, wrappers: Wrappers, ddp: DDP, have_met: bool) -> None:
         super().__init__(ddp)
         self.have_met = have_met
-        self.began = time.perf_counter()
         self.is_adopted = False
         self._has_request = False
         self._wrappers = wrappers
@@ -171,8 +169,7 @@ class PrefixedHook(DDPHook):
             if not (job.options.method.follows_link or auto):
                 return self._requested
             replica_size = job.agree_on_replica_size(self.have_met)
-            is_link_unknown = auto is not None and auto.link is None
-            self._first_gradients = first_gradients(self.ddp(), replica_size, is_link_unknown)
+            self._first_gradients = first_gradients(self.ddp(), replica_size)
             return _CommHook(self._first_gradients, BucketHook.average)
         job.is_handled = True
         replica_size = job.agree_on_replica_size(self.have_met)

@@ -4,7 +4,6 @@ A DDP averages over all ranks until a hidden optimizer steps its parameters. So 
 one all-reduce, but a script whose updates we cannot take over never trains without any averaging.
 """
 
-import time
 from collections.abc import Callable
 from typing import Any, cast
 from weakref import WeakKeyDictionary
@@ -174,9 +173,7 @@ class OptimizerOfDDP(HiddenOptimizer):
         model = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
         engine = _Engine(optimizer, wrappers, workers.group if workers else None)
         options = {"model": model, "transport": transport, "engine": engine} | options
-        elapsed = time.perf_counter() - min(each.began for each in found)
         super().__init__(job, optimizer, job.given_method, **options)
-        self.workers.monitor.began -= elapsed  # the first pass has preceded this optimizer
         self._wrappers = wrappers
         self._constructions = wrappers.constructions
         self._route = cast(_Route, self.workers.keeper.route)

@@ -16,7 +16,6 @@ from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.compression.checksums import checksum
 from consensus_opt.gradient_sync.ddp import BucketHook
-from consensus_opt.gradient_sync.exchange import FRUGAL_PASSES
 from consensus_opt.gradient_sync.exchanges import exchange_for
 from consensus_opt.methods.recipes import quantized_gradients
 from consensus_opt.transports.tensors import can_be_averaged
@@ -39,11 +38,9 @@ def _can_be_compared(tensor: Tensor) -> bool:
     return can_be_averaged(tensor) and not (tensor.is_meta or hasattr(tensor, "placements"))
 
 
-def first_gradients(ddp: Any, replica_size: ReplicaSize, is_frugal: bool) -> BucketHook:
+def first_gradients(ddp: Any, replica_size: ReplicaSize) -> BucketHook:
     """Return a hook that averages buckets as ``quantized_gradients()`` does; collective."""
     exchange = exchange_for(quantized_gradients())
-    values = sum(each.numel() for each in ddp._module_parameters if each.requires_grad)
-    exchange.frugal_values = FRUGAL_PASSES * values if is_frugal else 0
     exchange.connect(between_workers(replica_size, None) or TorchTransport())
     exchange.open()
     return BucketHook(ddp, exchange)
