@@ -1,7 +1,7 @@
-"""A training script on the simulated GPU, whose method may change, as it does under ``auto()``.
+"""A training script on the simulated GPU, whose method may change.
 
 Simulated tensors have no values, and the other workers only echo this one. So the two things that
-decisions read from values are invented here: the workers' distance, and how their data differ.
+decisions read from values are invented here: the workers' distance, and their gradients' noise.
 """
 
 import warnings
@@ -48,7 +48,6 @@ class Script(Cluster):
 
     Attributes:
         need: The share of the model that a step has to send as signs, at a tolerance of 1.
-        bias: The bias of each worker's gradients, in units of their noise.
         records: What the optimizer has logged.
     """
 
@@ -67,7 +66,6 @@ class Script(Cluster):
         super().__init__(SimulatedGPU(), nodes)
         self.gpu.finds_races = False
         self.need = 0.5
-        self.bias = 0.0
         self.records: list[RoundRecord] = []
         self._kernels = kernels
         self._is_sharded = is_sharded
@@ -101,8 +99,7 @@ class Script(Cluster):
         read = meter.read
 
         def add_invented(skew: DataSkew, sketches: Any, _distance: float = 0.0) -> None:
-            biases = np.random.default_rng(1).normal(size=sketches.shape)
-            invented = random.normal(size=sketches.shape) + self.bias * biases
+            invented = random.normal(size=sketches.shape)
             add(skew, invented if sketches.any() else sketches)  # zeros stand for a missing step
 
         def read_invented(*arguments: Any) -> meter.Measured:

@@ -83,7 +83,7 @@ _NEW_IN_0_7 = {
     "low_rank_three": OneBit(_LOW_RANK(share=0.48), False, 3, width=68, depth=2),
     "round_trip": OneBit(_LOW_RANK(share=0.2, round_trip=2), False, 2, width=40, depth=2),
     "changed": OneBit(co.controlled_streaming(share=0.25), True, 2, first=co.quantized_gradients()),
-    "auto": OneBit(co.auto(link=30), True, 2, near=0.12, width=90),
+    "auto": OneBit(co.auto(link=30), True, 2, width=90),
 }
 _NEW_IN_0_8 = {
     "measured_share": OneBit(co.controlled_streaming(share=0.25), True, 2),

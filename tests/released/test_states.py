@@ -15,6 +15,7 @@ from unittest import mock
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from benchmarks.common.unscaled import without_column_scales
@@ -23,6 +24,7 @@ from consensus_opt import (
     ConsensusOptimizer,
     QuantizedState,
     RoundRecord,
+    auto,
     checkpoint,
     gossip_sgd,
 )
@@ -34,7 +36,10 @@ from tests.support.launchers import launch, report
 from tests.support.problems import same
 from tests.support.shared_jobs import needs, selected
 
-CASES = [(release, *each) for release, cases in states.RELEASES.items() for each in cases]
+SAVED = [(release, *each) for release, cases in states.RELEASES.items() for each in cases]
+OF_AUTO = [case for case in SAVED if case[1] == "auto"]
+"""These had chosen local steps, which ``auto()`` no longer takes."""
+CASES = [case for case in SAVED if case not in OF_AUTO]
 NEAR = {name: each.near for name, each in states.ONE_BIT.items() if each.near}
 """The trainings under control, whose decisions may improve."""
 LAGS = {("0.3.0", "control_three"): 0.16}
@@ -42,9 +47,7 @@ LAGS = {("0.3.0", "control_three"): 0.16}
 CONTROLLED = [case for case in CASES if case[1] in NEAR]
 DAMPED = {("0.3.0", "control_three"), ("0.3.0", "tolerance")}
 """These took damped steps with a bit rate for each part, for which the package has no code."""
-CHOSEN_ANEW = {("0.7.0", "auto")}
-"""Behind its link, today's ladder takes another method after the first step."""
-ONLY_NEAR = [c for c in CONTROLLED if c[0] == "4f4dd6c" or c[:2] in DAMPED | CHOSEN_ANEW]
+ONLY_NEAR = [c for c in CONTROLLED if c[0] == "4f4dd6c" or c[:2] in DAMPED]
 EXACT = [case for case in CASES if case not in ONLY_NEAR]
 """The cases whose numbers this tree reproduces, with the rule of their release."""
 UNMEASURED = ("share", "share_ring", "one_bit_delayed", "low_rank", "changed")
@@ -222,6 +225,32 @@ def test_a_state_of_a_rule_that_has_gone_opens_whole_and_ends_near(
     reached = torch.stack([worker.reached[:-2] for worker in workers]).mean(0)
     released = torch.stack([worker.released[:-2] for worker in workers]).mean(0)
     assert reached.dist(released) < (0.03 if case[1] == UNSCALED else 0.1) * released.norm()
+
+
+def resume_auto(rank: int, folder: Path) -> None:
+    for release, name, form in OF_AUTO:
+        place = folder / release
+        saved = [torch.load(place / name / f"state-{each}.pt")["model"] for each in range(2)]
+        weights = [torch.cat([p.flatten() for p in each.values()]) for each in saved]
+        assert not torch.equal(*weights)
+        run = states.load(place, name, form)
+        assert (run.optimizer.method, run.optimizer.clock) == (auto(link=30), states.SAVED)
+        run.optimizer.param_groups[0]["lr"] = 0.0
+        run.optimizer.zero_grad()
+        run.model(states.wave(rank, 5, 3)).sum().backward()
+        run.optimizer.step()
+        torch.testing.assert_close(run.numbers()[:-2], sum(weights) / 2, rtol=0, atol=1e-7)
+
+        reached = states.resume(place, name, form)[:-2]
+        dist.all_gather(of_both := [reached.clone(), reached.clone()], reached)
+        assert torch.equal(*of_both), (release, form)
+        released = [torch.load(states.reached_file(place, each, 2)) for each in range(2)]
+        mean = sum(each[name, form][:-2] for each in released) / 2
+        assert reached.dist(mean) < 0.5 * (sum(weights) / 2).dist(mean), (release, form)
+
+
+def test_a_state_with_a_choice_of_auto_resumes_from_the_workers_mean(folder: Path) -> None:
+    run_ranks(2, resume_auto, folder)
 
 
 def resume_hook(rank: int, folder: Path) -> None:

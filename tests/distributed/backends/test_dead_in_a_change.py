@@ -11,10 +11,9 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from consensus_opt import ConsensusOptimizer, PeerError, local_sgd, quantized_gradients
 from consensus_opt.backends import stores
 from consensus_opt.patching import wrap
-from consensus_opt.prefix import patches
 from consensus_opt.rounds.keeper import Keeper
 from tests.distributed.backends.test_dead_ranks import fail
-from tests.prefix.test_local_steps import adam, network, options, train
+from tests.prefix.test_local_steps import adam, network, train
 from tests.support.harness import run_ranks_loosely, side_by_side
 
 TIMEOUTS = {"kill": timedelta(hours=1), "stop": timedelta(seconds=8)}
@@ -23,18 +22,17 @@ MOMENTS = {"before connecting": (Keeper, "take_over"), "while connecting": (dist
 
 
 class Case(NamedTuple):
-    has_prefix: bool
     victim: int
     how: str
     moment: str
 
 
 CASES = [
-    Case(True, 1, "kill", "before connecting"),
-    Case(True, 1, "kill", "while connecting"),
-    Case(True, 0, "stop", "while connecting"),
-    Case(False, 0, "kill", "while connecting"),
-    Case(False, 1, "stop", "before connecting"),
+    Case(1, "kill", "before connecting"),
+    Case(1, "kill", "while connecting"),
+    Case(0, "stop", "while connecting"),
+    Case(0, "kill", "while connecting"),
+    Case(1, "stop", "before connecting"),
 ]
 
 
@@ -50,17 +48,11 @@ def host_store_on_rank_0(rank: int, timeout: timedelta) -> None:
 
 
 def change_method(rank: int, case: Case) -> tuple[int, ...]:
-    """Under the prefix ``auto`` changes to local steps; the wrapper makes the opposite change."""
     timeout = TIMEOUTS[case.how]
     host_store_on_rank_0(rank, timeout)
-    if case.has_prefix:
-        patches.start(options("auto(link=40)", 1000))
     model = DDP(network(), find_unused_parameters=True)
-    optimizer: Any = adam(model)
-    if not case.has_prefix:
-        optimizer = ConsensusOptimizer(
-            optimizer, local_sgd(1), model=model, timeout=timeout.total_seconds()
-        )
+    seconds = timeout.total_seconds()
+    optimizer = ConsensusOptimizer(adam(model), local_sgd(1), model=model, timeout=seconds)
     train(model, optimizer, steps=range(2))
 
     def fail_in(original: Any, *args: Any, **kwargs: Any) -> Any:

@@ -30,7 +30,7 @@ from tests.support.shared_jobs import needs, selected
 STEPS, CHANGE = 37, 20
 METHODS = {"streaming": controlled_streaming(), "diloco": diloco(4), "auto": auto(link=40)}
 REASONS = {"AdaLoRA": "because AdaLoRA would", "ReLoRA": "as ReLoRA does"}
-PARTING = [*product(REASONS, ("streaming", "diloco")), ("AdaLoRA", "auto")]
+PARTING = [*product(REASONS, ("streaming", "diloco"))]
 HEALTHY = ("merged to evaluate", "merged to evaluate in bf16", "teacher", "frozen later")
 
 
@@ -115,7 +115,7 @@ def all_runs(rank: int, cases: list[Any]) -> dict[Any, Run]:
 @pytest.fixture(scope="module")
 def ranks(request: pytest.FixtureRequest) -> list[Any]:
     cases: list[Any] = [*PARTING, *((kind, "streaming") for kind in HEALTHY)]
-    cases += [("pruning", method) for method in ("streaming", "auto")]
+    cases += [("pruning", "streaming"), ("pruning", "auto"), ("AdaLoRA", "auto")]
     cases += [(kind, "streaming", True) for kind in ("ReLoRA", "pruning")]
     return run_ranks(2, all_runs, selected(request, cases), timeout=300)
 
@@ -130,10 +130,17 @@ def test_adapters_that_would_part_end_in_one_model(ranks: Any, kind: str, method
     assert own.warnings == theirs.warnings == []
 
 
-@pytest.mark.parametrize("method", ["streaming", "auto"])
-@needs(lambda method: ("pruning", method))
-def test_workers_whose_pruning_masks_differ_end_in_one_model(ranks: Any, method: str) -> None:
-    own, theirs = (runs["pruning", method] for runs in ranks)
+@pytest.mark.parametrize("kind", ["AdaLoRA", "pruning"])
+@needs(lambda kind: (kind, "auto"))
+def test_under_auto_such_changes_leave_one_model(ranks: Any, kind: str) -> None:
+    own, theirs = (runs[kind, "auto"] for runs in ranks)
+    assert (own.frozen, own.trained) == (theirs.frozen, theirs.trained)
+    assert own.warnings == theirs.warnings == []
+
+
+@needs(("pruning", "streaming"))
+def test_workers_whose_pruning_masks_differ_end_in_one_model(ranks: Any) -> None:
+    own, theirs = (runs["pruning", "streaming"] for runs in ranks)
     assert not own.has_rounds
     assert (own.frozen, own.trained) == (theirs.frozen, theirs.trained)
     assert own.log.count("each worker learns buffers of its own") == 1

@@ -15,7 +15,7 @@ from benchmarks.common import store
 from benchmarks.common.shapes import values
 from benchmarks.real_size import report
 from benchmarks.step_cost.models import MODELS
-from consensus_opt import Method, controlled_streaming, quantized_gradients
+from consensus_opt import Method, low_rank_gradients, quantized_gradients
 from consensus_opt.cli import main, units
 from consensus_opt.cli.advice import advise
 from consensus_opt.cli.cluster import BASELINES, Cluster
@@ -41,12 +41,12 @@ def code(text: str) -> str:
         (cluster(0.8), "Stay with DDP, and send gradients in fp16"),
         (cluster(2), "Use quantized_gradients():"),
         (cluster(4), "Use quantized_gradients():"),
-        (cluster(10), "Use controlled_streaming():"),
-        (cluster(48), "Use controlled_streaming("),
+        (cluster(10), "Use low_rank_gradients():"),
+        (cluster(48), "Use low_rank_gradients():"),
         (cluster(4, engine="horovod"), "Use quantized_gradients():"),
         (cluster(0.25, engine="mpi"), "Use quantized_gradients():"),
-        (cluster(10, engine="horovod"), "Use controlled_streaming():"),
-        (cluster(10, engine="mpi"), "Use controlled_streaming():"),
+        (cluster(10, engine="horovod"), "Use low_rank_gradients():"),
+        (cluster(10, engine="mpi"), "Use low_rank_gradients():"),
         (cluster(4, engine="deepspeed"), "Use quantized_gradients():"),
         (cluster(0.8, engine="horovod"), "Stay with Horovod's all-reduce, and send gradients in"),
         (cluster(0.25, engine="deepspeed"), "Use quantized_gradients():"),
@@ -61,46 +61,17 @@ def test_the_simplest_fast_option_is_recommended(where: Cluster, verdict: str) -
     assert ("DDP" in shown) == (where.engine == "torch")
 
 
-def said(where: Cluster, optimizer: str | None = None) -> str:
-    return " ".join(advise(where, PARAMS, 1.0, optimizer).split())
+def said(where: Cluster) -> str:
+    return " ".join(advise(where, PARAMS, 1.0).split())
 
 
-@pytest.mark.parametrize(
-    ("nodes", "link", "arguments"), [(2, 16, "max_exchanges=0"), (4, 16, ""), (4, 200, "")]
-)
-def test_sgd_gets_no_higher_tolerance_and_is_told_the_cost(
-    nodes: int, link: int, arguments: str
-) -> None:
-    shown = said(cluster(link, nodes), "sgd")
-    assert f"Use controlled_streaming({arguments}):" in shown
-    assert "If you cannot risk that, use quantized_gradients()" in shown
-    assert "One run lost 1.7 points of accuracy" in shown
-
-
-@pytest.mark.parametrize(("nodes", "link", "share"), [(2, 300, 1 / 16), (4, 80, 0.177)])
-def test_a_far_link_gets_low_rank_messages_with_adam(nodes: int, link: int, share: float) -> None:
-    shares = {"min_share": share, "max_share": 2 * share}
-    method = controlled_streaming(compress="low_rank", max_bytes="link", **shares)
-    model = torch.nn.Linear(2, 1)
-    script = {"model": model, "optimizer": torch.optim.AdamW(model.parameters())}
-    exec(code(advise(cluster(link, nodes), PARAMS, 1.0)), script)
-    assert script["optimizer"].method == method
-    block = json.loads("{" + code(advise(cluster(link, nodes, 8, "deepspeed"), PARAMS, 1.0)) + "}")
-    assert {"compress": "low_rank", **shares}.items() <= block["consensus"].items()
-    assert "as in LoRA, take the row above" in said(cluster(link, nodes))
-    assert "low_rank" not in said(cluster(link, nodes), "muon") + said(cluster(10, nodes))
-    assert ("low_rank" in said(cluster(link, nodes), "sgd")) == (nodes == 2)
-
-
-def test_lars_never_streams() -> None:
-    shown = said(cluster(48), "lars")
-    assert "Use quantized_gradients():" in shown
-    assert "controlled_streaming" not in shown
-    assert "stay identical, because local steps end far above DDP's loss with LARS" in shown
+def test_low_rank_gradients_come_with_what_their_bytes_depend_on() -> None:
+    assert "1/20 of fp32" in said(cluster(10))
+    assert "1/20 of fp32" not in said(cluster(4))
 
 
 @pytest.mark.parametrize("engine", ["torch", "mpi"])
-@pytest.mark.parametrize(("link", "method"), [(4, quantized_gradients), (10, controlled_streaming)])
+@pytest.mark.parametrize(("link", "method"), [(4, quantized_gradients), (10, low_rank_gradients)])
 def test_the_lines_give_the_method(engine: str, link: int, method: Callable[[], Method]) -> None:
     model = torch.nn.Linear(2, 1)
     script = {"model": model, "optimizer": torch.optim.SGD(model.parameters(), lr=0.1)}
@@ -111,7 +82,7 @@ def test_the_lines_give_the_method(engine: str, link: int, method: Callable[[], 
 
 
 @pytest.mark.parametrize(
-    ("link", "method"), [(4, "quantized_gradients"), (10, "controlled_streaming")]
+    ("link", "method"), [(4, "quantized_gradients"), (10, "low_rank_gradients")]
 )
 def test_the_json_block_gives_the_method(link: float, method: str) -> None:
     block = json.loads("{" + code(advise(cluster(link, engine="deepspeed"), PARAMS, 1.0)) + "}")
@@ -133,13 +104,13 @@ def test_an_all_reduce_takes_the_time_of_the_ring_algorithm() -> None:
 @pytest.mark.parametrize(
     ("changes", "verdict"),
     [
-        ("--bandwidth 1Gbit", "Use controlled_streaming()"),
+        ("--bandwidth 1Gbit", "Use low_rank_gradients()"),
         ("--bandwidth 10Gbit --cpu", "Use quantized_gradients()"),
         ("--bandwidth 25Gbit", "Stay with DDP, and send gradients in fp16"),
         ("--bandwidth 100Gbit", "Stay with DDP: nothing"),
     ],
 )
-def test_resnet_50_stays_with_its_all_reduce_where_rounds_cost_more(
+def test_resnet_50_stays_with_its_all_reduce_on_a_fast_link(
     changes: str, verdict: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     line = f"plan --nodes 8 --gpus 8 --params 25.6M --step-time 70ms --optimizer SGD {changes}"
@@ -161,7 +132,7 @@ def test_the_prefix_names_the_recommended_method(where: Cluster) -> None:
 
 @pytest.mark.parametrize("where", [cluster(0.8), cluster(10, engine="mpi")])
 def test_there_is_no_prefix_where_it_would_have_no_effect(where: Cluster) -> None:
-    assert "consensus-opt run" not in advise(where, PARAMS, 1.0, "muon")
+    assert "consensus-opt run" not in advise(where, PARAMS, 1.0)
 
 
 def bounds(where: Cluster, params: int = PARAMS, step: float = 1.0) -> dict[str, float]:
@@ -175,12 +146,12 @@ def bounds(where: Cluster, params: int = PARAMS, step: float = 1.0) -> dict[str,
 @pytest.mark.parametrize(
     ("where", "seconds"),
     [
-        (cluster(0.5), [1, 1, 1, 1, 1]),
-        (cluster(16), [16.33, 8.33, 2.46, 1, 1]),
-        (cluster(16, nodes=4), [24.33, 12.33, 3.52, 1]),
-        (cluster(40), [40.33, 20.33, 5.65, 1.325, 1.325, 1, 1]),
-        (cluster(4, engine="mpi"), [5, 1, 1, 1]),
-        (cluster(4, engine="deepspeed"), [5, 3, 1, 1, 1]),
+        (cluster(0.5), [1, 1, 1, 1.1]),
+        (cluster(16), [16.33, 8.33, 2.46, 1.13]),
+        (cluster(16, nodes=4), [24.33, 12.33, 3.52, 1.53]),
+        (cluster(40), [40.33, 20.33, 5.65, 2.33]),
+        (cluster(4, engine="mpi"), [5, 1, 1.1]),
+        (cluster(4, engine="deepspeed"), [5, 3, 1, 1.1]),
     ],
 )
 def test_a_bound_is_bytes_over_bandwidth_less_what_can_overlap(
@@ -200,20 +171,10 @@ def test_no_step_on_the_simulated_gpu_is_below_its_bound() -> None:
         assert found["quantized_gradients()"] <= 1.02 * run["quantized"], run
 
 
-def test_no_round_is_shorter_than_the_round_trip() -> None:
+def test_no_step_is_shorter_than_the_round_trip() -> None:
     where = replace(cluster(10), latency=2.0)
     assert min(bounds(where).values()) > 4
-    assert "round trip of 4 s, each step takes at least 4 s" in said(where)
-    assert "round_trip=4 of controlled_streaming()" in said(where)
+    assert "round trip of 4 s, each step waits for at least 4 s" in said(where)
     horovod = replace(where, latency=0.1, engine="horovod")
     assert "round trip" not in said(horovod)
-    assert "takes at least 4.2 s" in said(replace(horovod, nodes=4, through_horovod=True))
-
-
-@pytest.mark.parametrize(("name", "text"), [("adamw", "With Adam"), ("muon", "With Muon")])
-def test_the_loss_is_that_of_the_optimizers_kind(name: str, text: str) -> None:
-    assert f"{text}, this method ended up to" in said(cluster(10), name)
-    assert "Sending the mean model takes 10 s for each evaluation" in said(cluster(10), name)
-    assert "Name another optimizer" in said(cluster(10))
-    assert "Name another optimizer" not in said(cluster(10), name)
-    assert "our benchmarks do not vouch for local steps" in said(cluster(10), "lion")
+    assert "waits for at least 2.8 s" in said(replace(horovod, nodes=4, through_horovod=True))

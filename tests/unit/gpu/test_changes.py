@@ -1,11 +1,11 @@
-"""Changes of the method on the simulated GPU: by hand, and by ``auto()``."""
+"""Changes of the method on the simulated GPU."""
 
-from itertools import groupby, pairwise
+from itertools import pairwise
 
 import pytest
 
 from benchmarks.simulated_gpu.script import Script
-from consensus_opt import Method, auto, controlled_streaming, quantized_gradients
+from consensus_opt import controlled_streaming, quantized_gradients
 from tests.support.harness import run_ranks
 
 SHAPES = [(256, 256), (256,)] * 2
@@ -32,29 +32,8 @@ def tours(_: int, is_sharded: bool) -> tuple[list[set[str | None]], set[str]]:
 
 
 @pytest.mark.parametrize("is_sharded", [False, True])
-def test_no_change_between_the_methods_of_auto_has_a_race(is_sharded: bool) -> None:
+def test_no_change_between_these_methods_has_a_race(is_sharded: bool) -> None:
     assert len(set(pairwise(TOUR))) == len(METHODS) * (len(METHODS) - 1)
     ((logged, races),) = run_ranks(1, tours, is_sharded)
     assert logged == [{METHODS[name].name} for name in TOUR]
-    assert not races
-
-
-def _family(method: Method) -> str:
-    return "identical workers" if method.keeps_workers_identical else "local steps"
-
-
-def follows_the_data(_: int) -> tuple[list[str], set[str]]:
-    script = Script(auto(), link=10, shapes=SHAPES)
-    script.gpu.finds_races = True
-    families = []
-    for step in range(50):
-        script.bias = 3.0 * (step >= 25)
-        script.plain_step()
-        families.append(_family(script.optimizer.method))
-    return [family for family, _ in groupby(families)], script.gpu.races
-
-
-def test_auto_leaves_identical_workers_behind_a_slow_link_and_returns_when_data_differ() -> None:
-    ((families, races),) = run_ranks(1, follows_the_data)
-    assert families == ["identical workers", "local steps", "identical workers"]
     assert not races

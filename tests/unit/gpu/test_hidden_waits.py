@@ -11,7 +11,7 @@ import torch
 
 from benchmarks.simulated_gpu.device import DEVICE
 from benchmarks.simulated_gpu.script import STEP, Script
-from consensus_opt import RoundRecord, controlled_streaming, quantized_gradients
+from consensus_opt import RoundRecord, controlled_streaming
 from consensus_opt.methods.tuning import LINK_FILL
 from consensus_opt.rounds.monitoring.job import JobDescription
 from consensus_opt.rounds.step_timer import Lap, Stopwatch
@@ -69,11 +69,9 @@ def test_a_budget_does_not_feed_on_its_own_delay(name: str, compress: str) -> No
         assert on_the_link == pytest.approx(LINK_FILL * STEP, rel=0.2)
 
 
-def laps(_: int, has_local_steps: bool) -> tuple[list[Lap], int, set[str]]:
+def laps(_: int) -> tuple[list[Lap], int, set[str]]:
     """Expose the fifth step of a script whose own calls wait for the messages."""
-    method = controlled_streaming(share=1) if has_local_steps else quantized_gradients()
-    nodes = 4 if has_local_steps else 2
-    script = Script(method, LINK, nodes=nodes, is_sharded=not has_local_steps)
+    script = Script(controlled_streaming(share=1), LINK, nodes=4)
     script.gpu.finds_races = True
     stopwatch = Stopwatch()
     host_waits = 0
@@ -82,7 +80,8 @@ def laps(_: int, has_local_steps: bool) -> tuple[list[Lap], int, set[str]]:
         script.passes()
         script.optimizer.step()
         script.gpu.log.clear()
-        stopwatch.lap(clock, DEVICE)
+        stopwatch.stop(clock)
+        stopwatch.start(clock, DEVICE)
         if clock == 4:
             script.optimizer._keeper.expose()
         host_waits += script.gpu.log.total()
@@ -90,12 +89,9 @@ def laps(_: int, has_local_steps: bool) -> tuple[list[Lap], int, set[str]]:
     return stopwatch.take(), host_waits, script.gpu.races
 
 
-@pytest.mark.parametrize("has_local_steps", [False, True])
-def test_an_exposed_step_shows_the_computation_without_stalling_the_host(
-    has_local_steps: bool,
-) -> None:
-    ((found, host_waits, races),) = run_ranks(1, laps, has_local_steps)
-    assert [(lap.clock, lap.is_exposed) for lap in found] == [(n, n == 5) for n in range(2, 7)]
+def test_an_exposed_step_shows_the_computation_without_stalling_the_host() -> None:
+    ((found, host_waits, races),) = run_ranks(1, laps)
+    assert [lap.clock for lap in found] == list(range(2, 7))
     *_, before, exposed, after = found
     assert exposed.computed == pytest.approx(STEP, rel=0.02)
     assert min(before.computed, after.computed) > 2 * STEP

@@ -8,12 +8,12 @@ import torch
 from benchmarks.common.shapes import resnet50, values
 from benchmarks.simulated_gpu.cluster import Cluster, Steps, model_and_optimizer, train
 from benchmarks.simulated_gpu.device import LAUNCH_SECONDS, SimulatedGPU
+from consensus_opt import quantized_gradients
 from consensus_opt.backends.gradients.buckets import Bucket, fill
 from consensus_opt.gradient_sync.checksums import Checksums
 from consensus_opt.gradient_sync.comparison import INTERVAL, Comparison
 from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.layout import Gradient, bucket_values
-from consensus_opt.rounds.monitoring.run_log import RunLog
 from consensus_opt.transports import SoloTransport
 from tests.support.harness import run_ranks
 
@@ -86,7 +86,7 @@ def simulate_checks(rank: int) -> tuple[Steps, int]:
     parameters = list(model)
     exchange = Exchange(4)
     exchange.connect(transport)
-    exchange.checker.turn_on(RunLog(), SoloTransport())
+    exchange.checker.follow(quantized_gradients(), SoloTransport())
     comparison = Comparison(exchange)
 
     def passes() -> None:

@@ -79,7 +79,7 @@ def test_a_method_is_rebuilt_from_a_description_that_names_no_module(method: co.
         assert are_same(read_method(text, "it"), method)
 
 
-@pytest.mark.parametrize("name", sorted(RECIPES.keys() - {"auto"}))
+@pytest.mark.parametrize("name", sorted(RECIPES))
 def test_a_method_is_called_by_its_recipe(name: str) -> None:
     assert with_needed_arguments(name).name == name
 

@@ -119,7 +119,7 @@ def test_the_budget_stays_between_the_two_shares(bandwidth: float, share: float)
     job.run()
     assert job.state.level == pytest.approx(share)
     assert not job.state.exchanges
-    assert job.state.limited, "auto() has to learn that the distance is not held"
+    assert job.state.limited
 
 
 def test_a_link_that_hides_nothing_gets_one_part_and_no_error() -> None:
@@ -204,3 +204,17 @@ def test_a_write_costs_one_reference_in_8_bits_which_keeps_zeros_and_catches_up(
     reference = training.optimizer.workers.state.compressors[0].buffers[0].flatten(1)
     assert torch.equal(reference[0], reference[1])
     assert (reference - weights)[:, 5120:].abs().mean() < 1e-4  # the rounding left 6e-3
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        ({"min_share": 0.5}, 'needs max_bytes="link"'),
+        ({"max_bytes": "link", "min_share": 2}, "at most 1"),
+        ({"max_share": 0.5}, 'max_share is 0.5 .* needs max_bytes="link"'),
+        ({"max_bytes": "link", "min_share": 0.5, "max_share": 0.25}, "write max_share=0.5 or more"),
+    ],
+)
+def test_a_wrong_share_is_told_what_to_write(arguments: dict[str, object], text: str) -> None:
+    with pytest.raises(ValueError, match=text):
+        controlled_streaming(**arguments)

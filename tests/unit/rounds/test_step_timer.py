@@ -17,16 +17,16 @@ def test_the_wait_of_one_optimizer_is_no_computation_of_another(
 ) -> None:
     clock = SimpleNamespace(now=0.0)
     monkeypatch.setattr(step_timer, "time", SimpleNamespace(perf_counter=lambda: clock.now))
-    first, second, of_job = StepTimer(), StepTimer(), Stopwatch()
+    first, second, stopwatch = StepTimer(), StepTimer(), Stopwatch()
     first.start(0, CPU)
-    of_job.start(0, CPU)
+    stopwatch.start(0, CPU)
     with second.waiting(CPU):
         clock.now += 3
     clock.now += 4
     first.stop(2)
-    of_job.stop(2)
+    stopwatch.stop(2)
     assert first.seconds == 2
-    assert of_job.take() == [Lap(clock=2, steps=2, seconds=7, waited=3)]
+    assert stopwatch.take() == [Lap(clock=2, steps=2, seconds=7, waited=3)]
 
 
 def follow(computes: Callable[[int], float], overlaps: bool) -> tuple[list[float], list[int]]:

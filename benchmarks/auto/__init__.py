@@ -1,1 +1,0 @@
-"""How well `auto()` tells data that differ, on simulated workers."""

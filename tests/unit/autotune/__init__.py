@@ -1,1 +1,0 @@
-"""``auto()``. Its decisions are tested with given measurements, and never with the clock."""
