@@ -15,7 +15,6 @@ from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel as DDP
 
-from consensus_opt.autotune.survey import small_probe
 from consensus_opt.backends.ddp_hook import HOOKS, DDPHook, find_hook
 from consensus_opt.gradient_sync.hook import QuantizedState, connected_state, quantized_hook
 from consensus_opt.optimizer.connection import Connection
@@ -25,6 +24,7 @@ from consensus_opt.prefix.job import PrefixedJob, times_link
 from consensus_opt.prefix.local_steps.obstacles import UNAVERAGED, UnaveragedParameters
 from consensus_opt.prefix.options import Options
 from consensus_opt.prefix.parameter_keys import by_parameter
+from consensus_opt.transports.link import small_probe
 
 _ALL_REDUCE = default_hooks.allreduce_hook
 _REPLACEABLE = (_ALL_REDUCE, default_hooks.fp16_compress_hook, default_hooks.bf16_compress_hook)

@@ -130,7 +130,6 @@ class Check:
             discarded_passes=diagnostics.script.discarded_passes,
             notes=diagnostics.notes_checksum,
             risk=max(diagnostics.risks),
-            request=diagnostics.request,
             parts=self.part.size,
             bits=self.part.bits,
             is_resent=is_step and state.launched is not None and context.method.adds_differences,
@@ -245,7 +244,6 @@ class Check:
             agreed = agreed._replace(measurements=rows.double().numpy(), risk=risk)
         if any(map(have_parted, by_rank)):
             agreed = agreed._replace(risk=Risk.FROZEN)
-        agreed = agreed._replace(request=int(max(header.request for header in self.headers)))
         if self._timed is not None:
             agreed = agreed._replace(link=self._link_sample())
         are_finite = not any(header.not_finite for header in self.headers)

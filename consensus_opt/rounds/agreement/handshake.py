@@ -72,7 +72,6 @@ class Header(NamedTuple):
         common_model: This and the next field are those of a ``ScriptCheck``.
         risk: The worst ``Risk`` that the rank has found.
         frozen: A sketch of frozen weights that have changed, or 0.
-        request: The number of the survey for which this rank's ``auto()`` asks, or 0.
         header_seconds: This and the next fields are the ``RoundTimes`` of the round before.
     """
 
@@ -97,7 +96,6 @@ class Header(NamedTuple):
     discarded_passes: int = 0
     risk: int = 0
     frozen: float = 0.0
-    request: int = 0
     header_seconds: float = 0.0
     payload_seconds: float = 0.0
     payload_bytes: float = 0.0
@@ -126,7 +124,6 @@ class Agreement(NamedTuple):
         link: The times of the round before, if the method needs them.
         common_model: This and the next field are those of a ``ScriptCheck``.
         risk: The worst ``Risk`` that any rank has found.
-        request: The highest of any rank.
     """
 
     call: Call
@@ -141,7 +138,6 @@ class Agreement(NamedTuple):
     measurements: Matrix | None = None
     link: LinkSample | None = None
     risk: int = 0
-    request: int = 0
 
 
 class Difference(NamedTuple):
