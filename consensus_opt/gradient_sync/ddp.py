@@ -1,6 +1,5 @@
 """Hands the buckets of DistributedDataParallel to an exchange, from its communication hook."""
 
-from collections.abc import Iterable
 from typing import Any
 from weakref import ref
 
@@ -9,7 +8,7 @@ import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel as DDP
 
-from consensus_opt.advice import advice
+from consensus_opt.backends.ddp_buffers import broadcast_when_needed
 from consensus_opt.backends.gradients.autograd import is_in_backward
 from consensus_opt.backends.gradients.buckets import fill
 from consensus_opt.gradient_sync.comparison import Comparison
@@ -24,24 +23,11 @@ _CHUNK_BYTES_ALONE = 8 << 20
 """The limit for the only rank of a node, which holds the residuals of a whole chunk."""
 
 
-def advice_on_buffers(found: Iterable[DDP]) -> str:
-    """Say how to stop the blocking broadcast that DDP makes in each step, if it makes one."""
-    if not any(each.broadcast_buffers and each.modules_buffers for each in found):
-        return ""
-    how = advice(
-        "write DDP(model, forward_sync_buffers=False)",
-        "use the application's flag, such as Trainer's --ddp_broadcast_buffers False",
-    )
-    return (
-        "DDP broadcasts the model's buffers, such as BatchNorm's statistics, between the nodes in "
-        f"each forward pass, and waits for that; to stop it, {how}."
-    )
-
-
 class BucketHook:
     """Hands the buckets of an exchange's ``number``-th DDP to that exchange."""
 
     def __init__(self, ddp: DDP, exchange: Exchange, number: int = 0) -> None:
+        broadcast_when_needed(ddp)
         exchange.is_under_ddp = True
         exchange.storage = InMemoryOrder()
         exchange.checker.names |= {id(p): name for name, p in ddp.module.named_parameters()}

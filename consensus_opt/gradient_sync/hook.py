@@ -24,7 +24,7 @@ from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.errors import RankMismatchError, integer
 from consensus_opt.gradient_sync.checker import Checker
-from consensus_opt.gradient_sync.ddp import BucketHook, advice_on_buffers
+from consensus_opt.gradient_sync.ddp import BucketHook
 from consensus_opt.gradient_sync.exchanges import exchange_for
 from consensus_opt.gradient_sync.limits import check_fixed_size
 from consensus_opt.gradient_sync.records import StepRecorder
@@ -118,8 +118,7 @@ class QuantizedState:
 
     def _start_log(self, ddp: DDP) -> None:
         job = self._connection.job
-        on_buffers = advice_on_buffers([ddp])
-        self._connection.log.start(job, type(ddp).__name__, advice=on_buffers)
+        self._connection.log.start(job, type(ddp).__name__)
         warning = one_worker_warning(job, _spell)
         if warning and not self._has_warned:
             self._has_warned = True

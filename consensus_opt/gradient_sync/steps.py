@@ -35,7 +35,6 @@ from consensus_opt.rounds.state import State
 from consensus_opt.rounds.state_dict.format import RESIDUALS, peak_lr_of, to_dict
 from consensus_opt.transports.tensors import can_be_averaged, without_autocast
 from consensus_opt.transports.transport import Transport
-lazy from consensus_opt.gradient_sync.ddp import advice_on_buffers
 
 
 class ReducingEngine(Engine):
@@ -298,13 +297,11 @@ class GradientSteps(Keeper):
         context = self.context
         self._has_stepped = True
         self.begin_call()
-        advice = ""
         if (watch := self.route.watch) is not None:
             # Undo the broadcast outside of DDP, if no constructor has told what lies there.
             self._postponed.restore(watch.parameters_outside())
             self._postponed.forget()
-            advice = advice_on_buffers(watch.found) if context.transport.size > 1 else ""
-        self.monitor.start_log(context, self.state, advice)
+        self.monitor.start_log(context, self.state)
         if context.method.auto is not None and context.transport.size > 1:
             self.trust_ratio = TrustRatio(context.engine.base_optimizer)
 

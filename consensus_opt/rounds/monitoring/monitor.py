@@ -78,13 +78,12 @@ class Monitor:
         self.saves.start(context)
         _check_period(context, state, context.total_steps or self.expected_steps)
 
-    def start_log(self, context: Context, state: State, advice: str = "") -> None:
-        """Print the start line with this advice, and warn of a single worker; each only once."""
+    def start_log(self, context: Context, state: State) -> None:
+        """Print the start line, and warn of a single worker; each only once."""
         x = context.participants(state.moved).x
         self.log.start(
             context.job,
             type(context.engine.base_optimizer).__name__,
-            advice=advice,
             dense_bytes=context.gradient_bytes(x),
             is_resumed=state.rounds > 0,
         )

@@ -213,11 +213,10 @@ class RunLog:
         job: JobDescription,
         trainer: str,
         *,
-        advice: str = "",
         dense_bytes: int = 0,
         is_resumed: bool = False,
     ) -> None:
-        """Print the start line once, with the ``advice`` appended.
+        """Print the start line once.
 
         ``trainer`` names the optimizer's class, or under a hook that of the DDP. ``dense_bytes`` is
         the size of this process's gradients, if all were dense; it is needed only if the records
@@ -236,7 +235,7 @@ class RunLog:
         self._is_resumed = is_resumed
         self._follow(job)
         self._trainer = trainer
-        sentences = [start_line(job), self.start_note, advice]
+        sentences = [start_line(job), self.start_note]
         if not self.is_muted:
             self._print(logging.INFO, " ".join(filter(None, sentences)))
 

@@ -2,10 +2,8 @@
 
 import copy
 import gc
-import inspect
 import logging
 import os
-import re
 import tempfile
 import warnings
 from collections.abc import Iterator
@@ -534,19 +532,14 @@ def a_schedule_free_optimizer_evaluates_on_one_rank(rank: int) -> None:
 
 
 @CHECKS.add
-def the_log_names_ddps_broadcast_of_buffers_and_asks_for_no_mean_model(rank: int) -> None:
-    for syncs in True, False:
-        model = network().append(nn.BatchNorm1d(3))
-        inner = torch.optim.SGD(model.parameters())
-        ddp, optimizer = in_pairs(model, inner, broadcast_buffers=syncs)
-        with mock.patch.object(run_log.LOG, "log") as log:
-            step(ddp, optimizer, rank, 0)
-            optimizer.log_summary()
-        if rank == 0:
-            assert [call.args[0] for call in log.call_args_list] == [logging.INFO] * 2
-            advice = re.search(r"write DDP\(model, (\w+)=False\)", log.call_args_list[0].args[2])
-            assert bool(advice) == syncs
-            assert not advice or advice[1] in inspect.signature(DDP).parameters
+def the_log_of_a_model_with_buffers_asks_for_no_mean_model(rank: int) -> None:
+    model = network().append(nn.BatchNorm1d(3))
+    ddp, optimizer = in_pairs(model, torch.optim.SGD(model.parameters()))
+    with mock.patch.object(run_log.LOG, "log") as log:
+        step(ddp, optimizer, rank, 0)
+        optimizer.log_summary()
+    if rank == 0:
+        assert [call.args[0] for call in log.call_args_list] == [logging.INFO] * 2
 
 
 @CHECKS.add
