@@ -295,7 +295,7 @@ def _lose_a_rank(rank: int) -> Any:
 
 
 def test_a_lost_rank_ends_the_wait() -> None:
-    assert run_ranks_loosely(2, _lose_a_rank)[0] == (1,)
+    assert run_ranks_loosely(2, _lose_a_rank, lost=[1])[0] == (1,)
 
 
 _LEAVES_A_MESSAGE = """

@@ -1,0 +1,1 @@
+"""What SyncBatchNorm loses if it takes its statistics from one node."""
