@@ -5,9 +5,11 @@ it, and restores the state bitwise. ``loss()`` returns the current training loss
 the same data on all workers, in ``eval()`` mode; for stacked workers, one for each row. Workers
 evaluate different points in parallel, so ``loss()`` must not call ``mean_of()``.
 
-``buffers`` are as for ``averaged()``. **With BatchNorm, pass** ``buffers=Recompute(batches)``, with
-the same few batches on all workers: each point then gets statistics of its own. Otherwise all keep
-those of the mean model, and the loss rises mostly because these no longer fit.
+``buffers`` are as for ``averaged()``. BatchNorm's running statistics fit only the mean model, so
+in ``loss()`` its layers take those of their batch, as in training. With
+``buffers=Recompute(batches)``, and the same few batches on all workers, each point gets running
+statistics of its own instead. A frozen layer keeps its own, if it is in ``eval()`` mode and its
+model in training mode when you call the function.
 
 Flatness depends on the scale of the parameters, so compare models of similar norm, or pass
 ``normalize=True``. As in DPPF's paper, each parameter tensor of the mean model and of the workers
@@ -20,7 +22,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
-from warnings import warn
 
 import torch
 from torch import Tensor, nn
@@ -31,6 +32,7 @@ from consensus_opt.optimizer.consensus_optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers, Recompute, batch_norms
 from consensus_opt.optimizer.mean_model.scaling import layer_sizes, scaled
 from consensus_opt.optimizer.mean_model.snapshot import Snapshot
+from consensus_opt.patching import patched
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.raise_on_all_ranks import raise_on_all_ranks
 from consensus_opt.transports.transport import SoloTransport, Transport, total
@@ -39,10 +41,6 @@ type Loss = Callable[[], Any]
 type Rows = list[Tensor]
 _TRIES = 40
 _MAX_STEPS = 1000
-_STALE_STATISTICS = (
-    "the model has BatchNorm layers, and with buffers={!r} they keep their statistics at every "
-    "point, so the loss there comes out too high; write buffers=Recompute(batches)"
-)
 
 
 @dataclass(frozen=True)
@@ -287,7 +285,12 @@ class _Mean:
         self._optimizer = optimizer
         self._loss = loss
         self._transport = optimizer.connect()
-        self._has_checked_statistics = False
+        self._trained_norms = [
+            layer
+            for model in optimizer.models
+            for layer in batch_norms(model)
+            if layer.training or not model.training
+        ]
         self.workers = self._transport.size
         self.zeros = torch.zeros(self._transport.batch, dtype=torch.float64)
 
@@ -384,8 +387,7 @@ class _Mean:
         """Return the loss, shape ``batch``, at x_A plus these (direction, distance) steps."""
         self._load(*steps)
         self._fit_statistics()
-        found = torch.as_tensor(self._loss(), dtype=torch.float64, device="cpu")
-        self._check_statistics()
+        found = torch.as_tensor(self._fitting_loss(), dtype=torch.float64, device="cpu")
         shards: Transport = self._optimizer.workers.shards
         return total(found.expand(self.zeros.shape).unsqueeze(-1), shards)[..., 0] / shards.size
 
@@ -396,19 +398,17 @@ class _Mean:
                 for model in filter(batch_norms, self._optimizer.models):
                     self._buffers.run(model, SoloTransport())
 
-    def _check_statistics(self) -> None:
-        """Warn once if ``loss()`` has just used statistics that belong to another point."""
-        if self._has_checked_statistics or isinstance(self._buffers, Recompute):
-            return
-        self._has_checked_statistics = True
-        layers = (*batch_norms(model) for model in self._optimizer.models)
-        if not all(layer.training for layer in layers):
-            warn(_STALE_STATISTICS.format(self._buffers), skip_file_prefixes=(__file__,))
+    def _fitting_loss(self) -> Any:
+        """Call ``loss()``. Without running statistics, BatchNorm takes those of its batch."""
+        with ExitStack() as stack:
+            for layer in () if isinstance(self._buffers, Recompute) else self._trained_norms:
+                stack.enter_context(patched(layer, running_mean=None, running_var=None))
+            return self._loss()
 
     def gradient(self) -> Rows:
         """Return the direction of the gradient at x_A."""
         with torch.enable_grad():
-            loss = self._loss()
+            loss = self._fitting_loss()
             if not getattr(loss, "requires_grad", False):
                 raise TypeError(
                     f"loss() returned {loss!r}, and its gradient is needed; leave torch.no_grad() "

@@ -11,6 +11,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from consensus_opt.backends.ddp_buffers import broadcast_when_needed
 from consensus_opt.backends.gradients.autograd import is_in_backward
 from consensus_opt.backends.gradients.buckets import fill
+from consensus_opt.backends.sync_batch_norm import synced_layers
 from consensus_opt.gradient_sync.comparison import Comparison
 from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.layout import Gradient
@@ -35,6 +36,7 @@ class BucketHook:
         self.exchange = exchange
         self.names = {id(p): f"{number} {i}" for i, p in enumerate(ddp._module_parameters)}
         self._comparison = Comparison(exchange, number)
+        self._synced_layers = synced_layers(ddp)
         self._averaged: set[int] = set()  # the ids of the parameters that have been in a bucket
         self._chunks: dict[tuple[int, ...], list[list[Gradient]]] = {}  # by a bucket's parameters
         # The chunks of each bucket in flight, and the future through which DDP gets its buffer.
@@ -47,6 +49,7 @@ class BucketHook:
         parameters = bucket.parameters()
         self._averaged.update(map(id, parameters))
         ddp = self.ddp()
+        self._synced_layers.start_mean(ddp)
         if ddp._join_config.enable and not ddp._divide_by_initial_world_size:
             flat.div_(_share_with_data(ddp, flat.device))
         if flat.is_sparse:
@@ -71,6 +74,8 @@ class BucketHook:
         compared = self._comparison.start(averaged, has_data)
         self._finish()
         compared.wait()
+        if decision := self._synced_layers.end_pass(ddp, self.exchange.place.ranks):
+            self.exchange.say(decision)
 
     def _start(self, flat: torch.Tensor, parameters: list[torch.Tensor]) -> list[Pending]:
         """Start a large bucket in chunks; in DDP's first step one bucket has all gradients.

@@ -42,6 +42,7 @@ class Choices:
         self._optimizer = proxy(optimizer)
         self._workers = workers
         self._changes = changes
+        self._is_unable = False  # whether the job has turned out to take no low-rank gradients
 
     def restart(self) -> None:
         """Forget what was seen under the last method."""
@@ -62,7 +63,9 @@ class Choices:
     def refuse_risk(self) -> None:
         """Raise if the job should fall back, on a rank that has no further step for that."""
         if self._member is not None and (risk := self._workers.monitor.risk):
-            raise self._refusal(risk, "")
+            if not risk.only_slows:
+                raise self._refusal(risk, "")
+            self._warn_of_shorter_steps(risk, "")
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _choose_method(self) -> None:
@@ -114,8 +117,44 @@ class Choices:
         if self.falls_back and self._workers.has_rounds:
             self._member = self._member or Member(context)
             risk = self._member.note_step(self._workers.monitor.risk)
-            if ends(risk, context.method):
+            if ends(risk, context.method) and not self._has_to_bear(risk):
                 self._optimizer._defer(partial(self._fall_back, risk, self._member))
+
+    def _has_to_bear(self, risk: Risk) -> bool:
+        """Tell whether this risk only slows the job, which cannot change; if so, warn once."""
+        if not risk.only_slows:
+            return False
+        context = self._workers.context
+        if context.is_elastic or context.join is not None:
+            self._warn_of_shorter_steps(risk, "")
+            return True
+        if not self._is_unable:
+            try:
+                self._changes.checked_keeper(self._successor(risk))
+            except (TypeError, ValueError, RuntimeError) as error:
+                self._is_unable = True
+                self._warn_of_shorter_steps(risk, str(error).partition(";")[0])
+        return self._is_unable
+
+    def _warn_of_shorter_steps(self, risk: Risk, obstacle: str) -> None:
+        context = self._workers.context
+        reason, remedy = WORDING[risk]
+        context.diagnostics.warn_once(
+            risk.name,
+            f"{reason}, so {context.method.name} may end above DDP's loss. It goes on, because it "
+            f"cannot change to identical workers: {self._obstacle(obstacle)}. Remove that "
+            f"obstacle, or {remedy}",
+        )
+
+    def _successor(self, risk: Risk) -> Method:
+        """Return the method to fall back on.
+
+        With the worse risks, factors either travel in 4 bits too or have not been measured. Stacked
+        workers cannot send them.
+        """
+        if risk.only_slows and not self._workers.context.transport.batch:
+            return recipes.low_rank_gradients()
+        return recipes.quantized_gradients()
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _fall_back(self, risk: Risk, member: Member) -> None:
@@ -124,7 +163,7 @@ class Choices:
         It waits for a later step while ranks are in ``hvd.join()``, or after an overflow on any
         rank, whose loss scale is yet to fall.
         """
-        method = recipes.quantized_gradients()
+        method = self._successor(risk)
         # This leaves no message in flight, and ends the wait of the ranks in optimizer.join().
         agreed = self._workers.atomically(partial(self._workers.handshake, Call.ASK))
         if agreed.ended and self._workers.context.join is None:
@@ -153,12 +192,17 @@ class Choices:
             self._workers.monitor.log.reason_for_change = reason
         self._changes.set_method(method)
 
-    def _refusal(self, risk: Risk, obstacle: str) -> ValueError:
+    def _obstacle(self, otherwise: str) -> str:
         context = self._workers.context
         if context.is_elastic:
-            obstacle = "this job is elastic"
-        elif context.join is not None:
-            obstacle = "optimizer.join() lets its ranks take different numbers of steps"
+            return "this job is elastic"
+        if context.join is not None:
+            return "optimizer.join() lets its ranks take different numbers of steps"
+        return otherwise
+
+    def _refusal(self, risk: Risk, obstacle: str) -> ValueError:
+        context = self._workers.context
+        obstacle = self._obstacle(obstacle)
         reason, remedy = WORDING[risk]
         others = ". Methods such as local_sgd and diloco run on as they are named, at the same risk"
         return ValueError(

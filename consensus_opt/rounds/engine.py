@@ -102,6 +102,13 @@ class Engine:
         """Return the norm of the whole replica's gradients in the last step; None to measure it."""
         return None
 
+    def watch_clipping(self) -> None:
+        """Prepare :meth:`has_clipped` for the coming update."""
+
+    def has_clipped(self) -> bool:
+        """Tell whether the engine itself has clipped the gradients of that update."""
+        return False
+
     def begin_step(self) -> bool:
         """Start a step; return False if it must not advance the clock (contract C4).
 

@@ -1,7 +1,6 @@
 """The valley of saved workers, and BatchNorm's statistics at the points of any measure."""
 
 import copy
-import warnings
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from consensus_opt import ConsensusOptimizer, Recompute, local_sgd, sharpness, valley
+from consensus_opt import ConsensusOptimizer, local_sgd, sharpness, valley
 
 X = torch.linspace(-1, 1, 5 * 32).view(32, 5).mul(50).sin()
 Y = X[:, :3].argmax(1)
@@ -94,19 +93,29 @@ def test_what_cannot_be_measured_is_refused(given: Any, error: Any, text: str) -
         valley.measure(**{"workers": workers(2), "model": network(), "batches": [(X, Y)]} | given)
 
 
-def test_a_measure_warns_if_all_points_keep_the_statistics_of_the_mean() -> None:
-    model = network()
+def measured(model: nn.Module) -> list[float]:
+    """Return two measures with their default statistics, from a loss in ``eval()`` mode."""
     optimizer = ConsensusOptimizer(torch.optim.SGD(model.parameters()), local_sgd(4), model=model)
 
-    def measure(is_training: bool, **options: Any) -> None:
-        def loss() -> Tensor:
-            return cross_entropy(model.train(is_training)(X), Y)
+    def loss() -> Tensor:
+        return cross_entropy(model.eval()(X), Y)
 
-        sharpness.low_pass(optimizer, loss, draws=2, **options)
+    found = sharpness.low_pass(optimizer, loss, 0.3, 4), sharpness.epsilon_sharpness(optimizer, loss)
+    return [*(each.value for each in found), *(each.loss for each in found)]
 
-    with pytest.warns(UserWarning, match=r"write buffers=Recompute\(batches\)") as caught:
-        measure(is_training=False)
-    assert len(caught) == 1
-    with warnings.catch_warnings(action="error"):
-        measure(is_training=True)
-        measure(is_training=False, buffers=Recompute(iter([X])))
+
+def test_by_default_each_point_of_a_measure_has_the_statistics_of_the_batch() -> None:
+    model, without_statistics = network(), network()
+    without_statistics[1] = nn.BatchNorm1d(6, track_running_stats=False)
+    model.get_buffer("1.running_mean").fill_(3)
+    before = copy.deepcopy(model.state_dict())
+    assert measured(model) == pytest.approx(measured(without_statistics), rel=1e-5)
+    torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+
+
+def test_a_frozen_layer_keeps_its_statistics_in_a_measure() -> None:
+    model = network()
+    model.get_buffer("1.running_mean").fill_(3)
+    expected = cross_entropy(copy.deepcopy(model).eval()(X), Y).item()
+    model[1].eval()
+    assert measured(model)[2:] == pytest.approx([expected] * 2)

@@ -39,6 +39,7 @@ class Masters:
         around_update: Returns a context for the optimizer's update, without the scheduler's step.
         written: What a script has written to the model, and not to the masters.
         wants_norm: Whether the method needs the gradient norm.
+        wants_norm_once: Whether the next update has to give it in any case.
     """
 
     def __init__(self, engine: Any, shards: Any) -> None:
@@ -49,6 +50,7 @@ class Masters:
         self.applied = False
         self.is_stale = False
         self.wants_norm = False
+        self.wants_norm_once = False
         self._step = engine.step
         self._is_stage_3 = engine.zero_optimization_stage() == 3
         self._stage_3_group: dict[str, Any] = {}  # persistent: schedulers store values in it
@@ -81,7 +83,9 @@ class Masters:
     def step(self, *args: Any, **kwargs: Any) -> Any:
         """Take the engine's step, which may skip the update or only accumulate."""
         updates = self.steps_next
-        norm_of = self._norm_before() if self.wants_norm and updates else None
+        wants_norm = self.wants_norm or self.wants_norm_once
+        self.wants_norm_once = False
+        norm_of = self._norm_before() if wants_norm and updates else None
         loss = (self.optimizer_step or self._step)(*args, **kwargs)
         self.gradient_norm = None if norm_of is None else norm_of()
         self.applied = updates and not getattr(self.engine.optimizer, "overflow", False)
@@ -173,6 +177,13 @@ class DeepSpeedEngine(ReducingEngine):
 
     def gradient_norm(self) -> float | None:
         return self.optimizer.gradient_norm
+
+    def watch_clipping(self) -> None:
+        self.optimizer.wants_norm_once = self.optimizer.engine.gradient_clipping() > 0
+
+    def has_clipped(self) -> bool:
+        limit = self.optimizer.engine.gradient_clipping()
+        return bool(self.optimizer.applied and 0 < limit < (self.optimizer.gradient_norm or 0.0))
 
     def begin_step(self) -> bool:
         """Record the learning rate, unless gradients only accumulate."""

@@ -8,6 +8,7 @@ from consensus_opt.rounds.extensions.optimizer_risks import OptimizerRisks
 from consensus_opt.rounds.extensions.optimizer_state import OptimizerState
 from consensus_opt.rounds.extensions.outer_step import OuterStep
 from consensus_opt.rounds.extensions.quasi_global_momentum import QuasiGlobalMomentum
+from consensus_opt.rounds.extensions.short_steps import ShortSteps
 from consensus_opt.rounds.extensions.translation import Translation
 from consensus_opt.rounds.monitoring.risks import may_fall_back
 
@@ -23,6 +24,8 @@ def extensions_of(method: Method) -> list[Extension]:
     found = [_BY_STATE_POLICY[method.state]()] if method.state in _BY_STATE_POLICY else []
     if method.translate or may_fall_back(method):
         found.append(OptimizerRisks())
+    if may_fall_back(method):
+        found.append(ShortSteps())
     if method.translate:
         found.append(Translation())
     if method.outer is not None:

@@ -17,17 +17,37 @@ class Risk(IntEnum):
     """From the least to the worst. From ``FROZEN`` on they end every method with local steps."""
 
     NONE = 0
-    WORKERS = 1
-    NO_RATE = 2
-    DISTANCE = 3
-    TRUST_RATIO = 4
-    DATA = 5
-    BUFFERS = 6
-    FROZEN = 7
-    ADALORA = 8
+    COMPILED_STEP = 1
+    RARE_ROWS = 2
+    CLIPPED_SGD = 3
+    WORKERS = 4
+    NO_RATE = 5
+    DISTANCE = 6
+    TRUST_RATIO = 7
+    DATA = 8
+    BUFFERS = 9
+    FROZEN = 10
+    ADALORA = 11
+
+    @property
+    def only_slows(self) -> bool:
+        """Whether the job still learns its model, but in shorter steps than under DDP."""
+        return Risk.NONE < self < Risk.WORKERS
 
 
 WORDING = {
+    Risk.COMPILED_STEP: (
+        "the optimizer's step is compiled, which keeps its learning rate from being rescaled",
+        "compile only the model",
+    ),
+    Risk.RARE_ROWS: (
+        "much of the model is a table whose rows seldom get a gradient",
+        "raise that table's learning rate",
+    ),
+    Risk.CLIPPED_SGD: (
+        "each worker clips its own gradients, which shortens SGD's steps",
+        "raise the limit of the clipping",
+    ),
     Risk.WORKERS: (
         f"there are {MANY_WORKERS} or more workers",
         "form fewer workers, or use controlled_streaming(tolerance=0.7)",
