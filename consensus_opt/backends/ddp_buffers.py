@@ -60,7 +60,9 @@ def _synchronize(original: Callable[..., None], ddp: DDP, *args: Any, **kwargs: 
     if broadcasts is None or broadcasts.channel is not channel:
         broadcasts = _SERVED[ddp] = _Broadcasts(channel)
     if broadcasts.is_due(ddp):
-        original(ddp, *args, **kwargs)
+        # torch may undo the broadcast's change of the versions later, so do it before noting them.
+        with torch.autograd._unsafe_preserve_version_counter(tuple(ddp.modules_buffers)):
+            original(ddp, *args, **kwargs)
         broadcasts.writes.reset(ddp)
 
 

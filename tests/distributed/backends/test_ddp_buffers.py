@@ -190,7 +190,7 @@ def a_layer_that_is_frozen_in_training_gets_the_statistics_of_rank_0(rank: int) 
 @CHECKS.add
 def rank_0_may_evaluate_alone_through_the_wrapper(rank: int) -> None:
     def script(job: Job) -> None:
-        for steps in 1, 4, 1, 2:
+        for steps in 2, 4, 1, 2:  # DDP's second pass also broadcasts its buckets' order
             job.train(steps)
             if rank == 0:
                 job.evaluate()
