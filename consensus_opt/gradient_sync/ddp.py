@@ -1,6 +1,5 @@
 """Hands the buckets of DistributedDataParallel to an exchange, from its communication hook."""
 
-from collections.abc import Iterable
 from typing import Any
 from weakref import ref
 
@@ -9,9 +8,10 @@ import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel as DDP
 
-from consensus_opt.advice import advice
+from consensus_opt.backends.ddp_buffers import broadcast_when_needed
 from consensus_opt.backends.gradients.autograd import is_in_backward
 from consensus_opt.backends.gradients.buckets import fill
+from consensus_opt.backends.sync_batch_norm import synced_layers
 from consensus_opt.gradient_sync.comparison import Comparison
 from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.layout import Gradient
@@ -24,24 +24,11 @@ _CHUNK_BYTES_ALONE = 8 << 20
 """The limit for the only rank of a node, which holds the residuals of a whole chunk."""
 
 
-def advice_on_buffers(found: Iterable[DDP]) -> str:
-    """Say how to stop the blocking broadcast that DDP makes in each step, if it makes one."""
-    if not any(each.broadcast_buffers and each.modules_buffers for each in found):
-        return ""
-    how = advice(
-        "write DDP(model, forward_sync_buffers=False)",
-        "use the application's flag, such as Trainer's --ddp_broadcast_buffers False",
-    )
-    return (
-        "DDP broadcasts the model's buffers, such as BatchNorm's statistics, between the nodes in "
-        f"each forward pass, and waits for that; to stop it, {how}."
-    )
-
-
 class BucketHook:
     """Hands the buckets of an exchange's ``number``-th DDP to that exchange."""
 
     def __init__(self, ddp: DDP, exchange: Exchange, number: int = 0) -> None:
+        broadcast_when_needed(ddp)
         exchange.is_under_ddp = True
         exchange.storage = InMemoryOrder()
         exchange.checker.names |= {id(p): name for name, p in ddp.module.named_parameters()}
@@ -49,6 +36,7 @@ class BucketHook:
         self.exchange = exchange
         self.names = {id(p): f"{number} {i}" for i, p in enumerate(ddp._module_parameters)}
         self._comparison = Comparison(exchange, number)
+        self._synced_layers = synced_layers(ddp)
         self._averaged: set[int] = set()  # the ids of the parameters that have been in a bucket
         self._chunks: dict[tuple[int, ...], list[list[Gradient]]] = {}  # by a bucket's parameters
         # The chunks of each bucket in flight, and the future through which DDP gets its buffer.
@@ -61,6 +49,7 @@ class BucketHook:
         parameters = bucket.parameters()
         self._averaged.update(map(id, parameters))
         ddp = self.ddp()
+        self._synced_layers.start_mean(ddp)
         if ddp._join_config.enable and not ddp._divide_by_initial_world_size:
             flat.div_(_share_with_data(ddp, flat.device))
         if flat.is_sparse:
@@ -84,6 +73,8 @@ class BucketHook:
         compared = self._comparison.start(averaged, has_data)
         self._finish()
         compared.wait()
+        if decision := self._synced_layers.end_pass(ddp, self.exchange.place.ranks):
+            self.exchange.say(decision)
 
     def _start(self, flat: torch.Tensor, parameters: list[torch.Tensor]) -> list[Pending]:
         """Start a large bucket in chunks; in DDP's first step one bucket has all gradients.

@@ -8,10 +8,12 @@ from collections.abc import Callable
 from typing import Any, cast
 from weakref import WeakKeyDictionary
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from consensus_opt.backends import ddp
+from consensus_opt.backends.ddp_buffers import broadcast_when_needed
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.route import Route
 from consensus_opt.backends.torch_distributed import TorchTransport
@@ -114,6 +116,17 @@ class _Route(Route):
         settings = (each.scripts_settings for each in self.hooks)
         return any(each.get("broadcast_buffers") for each in settings)
 
+    def share_buffers(self, are_in_step: bool) -> None:
+        """Keep DDP's broadcast of buffers under local steps, where the ranks step together.
+
+        DDP makes it only after a pass that has averaged gradients, so each step stands in for one.
+        """
+        for hook in self.hooks:
+            if hook.is_routed and (model := hook.ddp()) is not None:
+                model.broadcast_buffers = are_in_step and hook.scripts_settings["broadcast_buffers"]
+                model.require_forward_param_sync = True
+                broadcast_when_needed(model)
+
     def obstacle(self) -> str:
         return JOINS if any(each.is_in_join for each in self.hooks) else ""
 
@@ -179,6 +192,7 @@ class OptimizerOfDDP(HiddenOptimizer):
         self._route = cast(_Route, self.workers.keeper.route)
         self._route.add(found)
         self.register_step_pre_hook(self._before_step)
+        self.register_step_post_hook(self._after_step)
 
     def _before_step(self, *_: Any) -> None:
         workers = self.workers
@@ -191,3 +205,9 @@ class OptimizerOfDDP(HiddenOptimizer):
                 self.models.extend(each for each in _modules(rebuilt) if each not in self.models)
                 workers.context.inventory.keep_local([])  # it may hold more parameters now
                 workers.keeper.expect_averaged_gradients()
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _after_step(self, *_: Any) -> None:
+        context = self.workers.context
+        goes_by_time = context.timer.given is not None
+        self._route.share_buffers(are_in_step=context.join is None and not goes_by_time)

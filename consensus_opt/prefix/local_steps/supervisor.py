@@ -189,14 +189,25 @@ class Supervisor:
                 self.common_model.release()
 
     def take_mean(self) -> None:
-        """Make the workers' present mean the common model, unless it is already; collective."""
+        """Make the workers' present mean the common model, unless it is already; collective.
+
+        The running statistics keep their mean too, because training does not read them.
+        """
         is_needed = self._workers.has_rounds and not self._is_exact
-        if is_needed and self.optimizer.mean_model.in_place is None:
-            self._keep_weights()
-            with self._weights.writable(), self.own_weights(), self.optimizer.averaged():
-                self.common_model.update(self._tensors, map(storage_of, self._tensors))
-                self._workers.context.latest_mean.take()  # a delayed round has an older one
-            self._is_exact = self._is_new = True
+        if not is_needed or self.optimizer.mean_model.in_place is not None:
+            return
+        self._keep_weights()
+        with self._weights.writable(), self.own_weights(), self.optimizer.averaged():
+            self.common_model.update(self._tensors, map(storage_of, self._tensors))
+            self._workers.context.latest_mean.take()  # a delayed round has an older one
+            means = [each.clone() for each in self._running_statistics()]
+        for statistic, mean in zip(self._running_statistics(), means, strict=True):
+            statistic.data.copy_(mean)
+        self._is_exact = self._is_new = True
+
+    def _running_statistics(self) -> list[Tensor]:
+        buffers = nn.ModuleList(self.optimizer.models).named_buffers()
+        return [each for name, each in buffers if name.endswith(("running_mean", "running_var"))]
 
     def take_mean_anew(self) -> None:
         """Follow a load of each worker's own weights, or the end of ``hvd.join()``; collective."""
