@@ -8,7 +8,7 @@ from weakref import proxy
 import torch
 
 from consensus_opt.gradient_sync.identical import average_differing
-from consensus_opt.methods import recipes
+from consensus_opt.methods import Method, recipes
 from consensus_opt.optimizer.change import MethodChanges
 from consensus_opt.optimizer.views import Workers
 from consensus_opt.rounds.agreement.handshake import Call
