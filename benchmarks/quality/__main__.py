@@ -36,8 +36,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
         calls = rows.missing(runs, wanted, options.seeds, real=True)
         runs = store.extend(options, real.train, calls, f"{_LINE} on real ranks")
     print(tables.defaults(runs, options.seeds), end="\n\n")
-    print(tables.of_auto(runs, options.seeds), end="\n\n")
-    print(tables.untuned(runs, options.seeds), end="\n\n")
     print(tables.of_low_rank(runs, options.seeds), end="\n\n")
     print(tables.variants(runs, options.seeds), end="\n\n")
     print(tables.ablated(runs))

@@ -6,7 +6,6 @@ from typing import NamedTuple
 from benchmarks.common.store import Run, select
 from benchmarks.quality.ablations import ABLATIONS
 from benchmarks.quality.runs import (
-    AUTO,
     DDP,
     EIGHT_BITS,
     FACTORS,
@@ -76,22 +75,17 @@ QUANTIZED_ROWS = (
     Row("muon", 8, (EIGHT_BITS,)),
     *(Row(task, 8, (TWO_BITS,), seeds=2) for task in ("adamw", "muon", "cnn-sgd", "lars")),
 )
-AUTO_ROWS = tuple(
-    Row(*cell, (AUTO,), seeds=2)
-    for cell in dict.fromkeys([*(row[:2] for row in QUANTIZED_ROWS), ("resnet", 2), ("cnn-sgd", 2)])
-)
 LOW_RANK_ROWS = tuple(
     Row(task, 2, (LOW_RANK,), seeds=2) for task in dict.fromkeys(row.task for row in QUANTIZED_ROWS)
 )
-UNTUNED_WORKERS = 2, 8
-UNTUNED_ROWS = tuple(Row(task, n, (AUTO,)) for task in UNTUNED for n in UNTUNED_WORKERS)
+FACTOR_WORKERS = 2, 8
 FACTOR_TASKS = (*dict.fromkeys(row.task for row in QUANTIZED_ROWS), *UNTUNED)
-FACTOR_ROWS = tuple(Row(task, n, (FACTORS,)) for task in FACTOR_TASKS for n in UNTUNED_WORKERS)
+FACTOR_ROWS = tuple(Row(task, n, (FACTORS,)) for task in FACTOR_TASKS for n in FACTOR_WORKERS)
 
 
 def chosen(tasks: Sequence[str], workers: Sequence[int], methods: Sequence[str]) -> list[Row]:
     """Return the rows of these tasks, and further ones for `methods` and for other `workers`."""
-    known = *ROWS, *QUANTIZED_ROWS, *AUTO_ROWS, *LOW_RANK_ROWS, *UNTUNED_ROWS
+    known = *ROWS, *QUANTIZED_ROWS, *LOW_RANK_ROWS
     rows = [row for row in known if row.task in tasks]
     rows = [row for row in rows if not workers or row.workers in workers]
     listed = [row[:2] for row in rows]

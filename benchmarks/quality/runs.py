@@ -27,7 +27,6 @@ DDP, LINE = "DDP", "controlled_streaming()"
 FOUR_BITS, EIGHT_BITS = "quantized_gradients()", "quantized_gradients(bits=8)"
 TWO_BITS = "quantized_gradients(bits=2)"
 FACTORS = "low_rank_gradients()"
-AUTO = "auto(link=30)"
 LOW_RANK = 'controlled_streaming(compress="low_rank", share=0.125)'
 _SEEDS_APART = 100
 """Each stage draws its batches with a seed that is so much higher than the last one's."""
@@ -73,7 +72,7 @@ def _stage(training: Training, n: int, method: str, seed: int) -> Run:
 
 def train_with(training: Training, n: int, method: Method, seed: int) -> Run:
     """Return the score and the traffic of n workers. The seed is that of their batches."""
-    kind = _quantized if method.gradient_bits and not method.auto else _with_method
+    kind = _quantized if method.gradient_bits else _with_method
     return kind(training, n, method, seed)
 
 
@@ -111,7 +110,6 @@ def _with_method(training: Training, n: int, method: Method, seed: int) -> Run:
     # These runs show where streaming loses, which is why it falls back in a user's job.
     with Warnings().listening() as heard, patched(Choices, falls_back=False):
         wrapped = [wrap(each, method, **place) for each, place in optimizers]
-        workers.is_averaged_later = lambda: wrapped[0].method.keeps_workers_identical
         try:
             for step in fit(workers, wrapped, batches):
                 heard.step = step
@@ -123,8 +121,6 @@ def _with_method(training: Training, n: int, method: Method, seed: int) -> Run:
     traffic = _bytes(wrapped) | waiting(records, training.steps)
     blocking = sum(record.bits or 0 for record in records if record.is_awaited)
     traffic["blocking_bits"] = round(blocking / len(wrapped) / training.steps, 3)
-    if method.auto:
-        traffic["decisions"] = [record.decision for record in records if record.decision]
     return {**score(training, workers.result()), **traffic, "warnings": heard.found}
 
 

@@ -1,6 +1,5 @@
 """The tables of all trainings. docs/results.md shows the first one."""
 
-import re
 from collections.abc import Sequence
 from itertools import chain
 from statistics import fmean
@@ -11,15 +10,13 @@ from benchmarks.common.store import Run, select
 from benchmarks.quality import ablations
 from benchmarks.quality.rows import (
     ABLATED_ROWS,
-    AUTO_ROWS,
     FACTOR_TASKS,
+    FACTOR_WORKERS,
     LOW_RANK_ROWS,
     ROWS,
     SEEDS,
-    UNTUNED_WORKERS,
 )
 from benchmarks.quality.runs import (
-    AUTO,
     DDP,
     FACTORS,
     FOUR_BITS,
@@ -27,7 +24,7 @@ from benchmarks.quality.runs import (
     LOW_RANK,
     ddp_workers,
 )
-from benchmarks.quality.tasks import HELD_OUT, TASKS, UNTUNED
+from benchmarks.quality.tasks import HELD_OUT, TASKS
 
 MISSING, DIVERGED = "not run", "diverged"
 Pairs = list[tuple[Run, Run]]
@@ -83,7 +80,7 @@ def _setups(runs: Sequence[Run], seeds: Sequence[int]) -> list[_Setup]:
     """Return the setups of `ROWS` and all others that have run, without DDP and the ablations."""
     setups = {_Setup(row.task, row.workers, method) for row in ROWS for method in row.methods}
     for run in runs:
-        is_left_out = run["method"].startswith((DDP, AUTO, LOW_RANK, *ablations.ABLATIONS))
+        is_left_out = run["method"].startswith((DDP, LOW_RANK, *ablations.ABLATIONS))
         if run["task"] in TASKS and run["seed"] in seeds and not is_left_out:
             setups.add(_Setup(run["task"], run["workers"], run["method"], run.get("real", False)))
     return sorted(setups, key=lambda setup: (list(TASKS).index(setup.task), setup))
@@ -101,25 +98,6 @@ def defaults(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
     return report.markdown(["task", "workers", *headings], rows)
 
 
-def of_auto(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
-    """Return what `auto()` has chosen behind link 30, and the gap to DDP that has followed."""
-    rows = []
-    for task, workers, *_ in AUTO_ROWS:
-        if pairs := paired(runs, seeds, task, workers, AUTO, real=False):
-            choices = ", or ".join(dict.fromkeys(_choices(ours) for ours, _ in pairs))
-            rows.append([_name(task), str(workers), choices, _gap(pairs), str(len(pairs))])
-    return report.markdown(["task", "workers", f"`{AUTO}` chose", "loss - DDP's", "seeds"], rows)
-
-
-def untuned(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
-    """Return the gap to DDP of `auto()` in the jobs that nobody has tuned."""
-    rows = []
-    for task in UNTUNED:
-        found = (paired(runs, seeds, task, n, AUTO, real=False) for n in UNTUNED_WORKERS)
-        rows.append([task, *(_counted(pairs, seeds) for pairs in found)])
-    return report.markdown([f"`{AUTO}` - DDP", *(f"{n} workers" for n in UNTUNED_WORKERS)], rows)
-
-
 def of_low_rank(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
     """Return the gap to DDP of two workers that send an eighth of the bytes of all signs."""
     rows = []
@@ -133,17 +111,12 @@ def of_factors(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
     """Return the gap to DDP and the bytes of low-rank gradients, for the tasks that have run."""
     rows = []
     for task in FACTOR_TASKS:
-        found = [paired(runs, seeds, task, n, FACTORS, real=False) for n in UNTUNED_WORKERS]
+        found = [paired(runs, seeds, task, n, FACTORS, real=False) for n in FACTOR_WORKERS]
         if any(found):
             cells = ((_counted(pairs, seeds), _traffic(pairs)) for pairs in found)
             rows.append([task, *chain(*cells)])
-    headings = ((f"{n} workers: loss - DDP's", "bytes") for n in UNTUNED_WORKERS)
+    headings = ((f"{n} workers: loss - DDP's", "bytes") for n in FACTOR_WORKERS)
     return report.markdown(["task", *chain(*headings)], rows)
-
-
-def _choices(run: Run) -> str:
-    calls = (re.search(r"chooses --method '(.*?)'", line)[1] for line in run["decisions"])
-    return ", then ".join(f"`{call}`" for call in calls)
 
 
 def variants(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:

@@ -143,11 +143,9 @@ class Stacked(Single):
     """n workers, who are the first dimension of each parameter and buffer.
 
     With `as_ddp` all get the mean of their gradients. If `exchange` is set, it forms that mean.
-    While `is_averaged_later()`, the optimizer forms it, and so the norm of that mean is clipped.
     """
 
     exchange: Exchange | None = None
-    is_averaged_later: Callable[[], bool] = bool
 
     def __init__(self, training: Training, model: nn.Module, n: int, as_ddp: bool = False) -> None:
         super().__init__(training, model)
@@ -178,8 +176,7 @@ class Stacked(Single):
             self.exchange.end_pass()
             torch._foreach_copy_(rows, bucket.split([each.size for each in layout], 1))
         if self.training.clip:
-            clipped = [each.mean(0, True) for each in rows] if self.is_averaged_later() else rows
-            norms = torch.stack([each.norm(dim=1) for each in clipped]).norm(dim=0)
+            norms = torch.stack([each.norm(dim=1) for each in rows]).norm(dim=0)
             scales = (self.training.clip / norms).clamp(max=1)[:, None]
             for each in rows:
                 each.mul_(scales)

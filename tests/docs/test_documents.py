@@ -204,7 +204,6 @@ def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
     [
         (real_size.dppf, "real_size.json", RESULTS),
         (quality.defaults, "quality.json", RESULTS),
-        (quality.untuned, "quality.json", RESULTS),
         (quality.of_factors, "low_rank_gradients.json", RESULTS),
         (far_report.overview, "real_size.json", RESULTS),
         (low_rank.table, "low_rank.json", BENCHMARKS),
