@@ -230,6 +230,7 @@ class GradientSteps(Keeper):
         saved = upgrade(saved)
         self.exchange.load(saved["history"].get(RESIDUALS))
         self.are_identical = RESIDUALS in saved["history"] or saved["clock"] == 0
+        self._follows_change |= not self.are_identical  # a pickled DDP may still skip its hook
         rounds = saved["rounds"] if self.context.saves_method else 0
         peak_lr = peak_lr_of(saved) if self.context.saves_method else 0.0
         self._resume(State(BufferStore(), saved["clock"], rounds, peak_lr=peak_lr))
