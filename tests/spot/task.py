@@ -1,12 +1,10 @@
 """What the unedited scripts learn: the noisy labels of a random linear teacher."""
 
-import logging
 import time
 
 import torch
 from torch import nn
 
-logging.getLogger("consensus_opt").setLevel("DEBUG")  # the tests follow each trial of auto()
 BATCH = 32
 _TEACHER = torch.randn(32, 10, generator=torch.Generator().manual_seed(0)) / 2
 

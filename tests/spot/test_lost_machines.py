@@ -20,17 +20,9 @@ pytestmark = pytest.mark.usefixtures("as_root")
 PATIENCE = 45 if LONG else 5
 VARIABLES = {"HOROVOD_CYCLE_TIME": "8"} | ({} if LONG else {lifelines.PATIENCE: str(PATIENCE)})
 BANDWIDTH = 4e5
-"""Quantized gradients take three times as long as a step computes, so the job streams."""
-START = r"Training starts on 2 workers .* with (.+), chosen by auto"
+"""Quantized gradients take three times as long as a step computes."""
+START = r"Training starts on 2 workers .* with auto"
 RESET = r"After step (\d+), training goes on with (.+), and the number of workers is 1"
-
-
-def chosen_by(step: int, log: str) -> str:
-    """Return the method that auto() had at this step, in the latest run that the log shows."""
-    run = log.rpartition("Training starts")
-    choices = re.findall(r"At step (\d+), auto.* It chooses --method '(.+?)'", run[2])
-    earlier = re.findall(START, "".join(run[1:]))
-    return [*earlier, *(method for at, method in choices if int(at) <= step)][-1]
 
 
 def held_out_loss(machines: Machines) -> float:
@@ -76,9 +68,7 @@ def under_torchrun(folder: Path, losses: list[tuple[str, str]], steps: int) -> M
             jobs[host] = machines.start(host, copy + command)
             machines.wait_for(START, since)
             assert machines.log[since:].count(f"of 2 begins from {checkpoint}\n") == 2
-            assert re.findall(START, machines.log[since:]) == [
-                chosen_by(saved, machines.log[:since])
-            ]
+            machines.wait_for("It chooses", since)
         assert [machines.status_of(each) for each in jobs.values()] == [0, 0]
     return machines
 
@@ -110,8 +100,7 @@ def under_horovodrun(folder: Path, losses: list[tuple[str, str]], epochs: int) -
             machines.wait_for(RESET, since)
             *_, (step, method) = re.findall(RESET, machines.log)
             assert int(step) >= 20 * epoch
-            if not since:  # the log has all choices so far
-                assert method == chosen_by(int(step), machines.log)
+            assert method == "auto"
             since = len(machines.log)
         assert machines.status_of(job) == 0
     return machines

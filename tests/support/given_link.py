@@ -33,7 +33,7 @@ def given_link(link: Callable[[int], float], busy: float = 1, in_step: float = 1
         share = 1 / 30 if exchange.looks_ahead else 1 if exchange.is_exact else 1 / 7.5
         seconds = in_step + max(0.0, share * link(number) - 2 / 3)
         laps = [Lap(number, 1, seconds, seconds - busy)] * (number > 1)
-        with mock.patch.object(exchange._stopwatch, "take", lambda: laps):
+        with mock.patch.object(exchange._stopwatch, "take", return_value=laps):
             choose(exchange, chooser)
 
     def given_probe(exchange: Any) -> Any:

@@ -9,6 +9,7 @@ from deepspeed.utils import safe_get_full_fp32_param
 
 from consensus_opt.integrations.deepspeed import consensus_of
 from tests.engines.deepspeed.jobs import OFFLOAD
+from tests.support.given_link import methods_of
 from tests.support.launchers import report
 from tests.support.low_rank_gradients import batch, flat, held_out_loss, network
 
@@ -23,9 +24,13 @@ CASES = {
     "stage 3 offloaded in bf16": (3, torch.bfloat16, True),
 }
 """The stage, the dtype, and whether the optimizer is offloaded."""
+_FACTORS = {"method": "low_rank_gradients", "share": 1.5, "replica_size": 2}
+"""Control would send the narrow shards of stage 3 in 4 bits."""
 
 
-def train(stage: int, dtype: torch.dtype, offloads: bool) -> dict[str, Any]:
+def train(
+    stage: int, dtype: torch.dtype, offloads: bool, block: Any = _FACTORS, steps: int = STEPS
+) -> dict[str, Any]:
     net, rank, records = network(), dist.get_rank(), []
     zero = {"stage": stage, "stage3_param_persistence_threshold": 1000, "reduce_bucket_size": 4096}
     config = {
@@ -35,14 +40,13 @@ def train(stage: int, dtype: torch.dtype, offloads: bool) -> dict[str, Any]:
         "bf16": {"enabled": dtype == torch.bfloat16, "check_grad_overflow": True},
         "zero_force_ds_cpu_optimizer": False,
         "zero_optimization": zero | (OFFLOAD["zero"] if offloads else {}),
-        # Control would send the narrow shards of stage 3 in 4 bits.
-        "consensus": {"method": "low_rank_gradients", "share": 1.5, "replica_size": 2},
+        "consensus": block,
     }
     optimizer = torch.optim.AdamW(net.parameters(), 0.003)
     engine, *_ = deepspeed.initialize(model=net, optimizer=optimizer, config=config)
     consensus_of(engine).workers.monitor.sinks = [records.append]
     norms = []
-    for step in range(STEPS):
+    for step in range(steps):
         for number in range(2):
             x, y = batch(rank, 2 * step + number)
             loss = (engine(x.to(dtype)).float() - y).square().mean()
@@ -68,6 +72,7 @@ def train(stage: int, dtype: torch.dtype, offloads: bool) -> dict[str, Any]:
         "in evaluation": in_evaluation,
         "loss": held_out_loss(trained),
         "bytes": records[-1].bytes_sent,
+        "methods": methods_of(records),
     }
 
 

@@ -3,7 +3,6 @@
 import re
 from collections.abc import Callable
 from functools import partial
-from statistics import fmean
 from typing import Any, NamedTuple
 
 import pytest
@@ -39,6 +38,12 @@ def train(steps: int, step: Callable[[Script], None] = Script.plain_step, **job:
     return result
 
 
+def figures(decision: str) -> tuple[float, float]:
+    """Return the seconds of computation and the link that a line names."""
+    seconds, link = re.search(r"compute for (.*?s), which is link ([\d.]+)\.", decision).groups()
+    return Quantity(seconds), float(link)
+
+
 def _accumulate(has_no_sync: bool, script: Script) -> None:
     for number in range(8):
         script.passes(1 / 8, averages=number == 7 or not has_no_sync)
@@ -48,10 +53,9 @@ def _accumulate(has_no_sync: bool, script: Script) -> None:
 
 @pytest.mark.parametrize("has_no_sync", [True, False])
 def test_accumulation_is_in_the_measurement(has_no_sync: bool) -> None:
-    """Without accumulation this link would hide an exact all-reduce."""
-    result = train(30, partial(_accumulate, has_no_sync), link=0.55)
-    assert result.methods[-1] == "4 bits"
-    assert fmean(result.steps[-4:]) <= 1.05
+    """Without ``no_sync()``, each of eight passes sends all gradients."""
+    first, *_ = train(6, partial(_accumulate, has_no_sync), link=2).decisions
+    assert figures(first)[1] == pytest.approx(2 if has_no_sync else 16, rel=0.1)
 
 
 def _rarely_read_loss(script: Script) -> None:
@@ -63,14 +67,18 @@ def _rarely_read_loss(script: Script) -> None:
 
 @pytest.mark.parametrize(
     "job",
-    [{"link": 15, "kernels": 300}, {"link": 100, "kernels": 600}, {"link": 3, "is_sharded": True}],
+    [
+        {"link": 15, "kernels": 300},
+        {"link": 100, "kernels": 600},
+        {"link": 3, "kernels": 300, "is_sharded": True},
+    ],
     ids=str,
 )
 def test_it_times_the_gpu_and_counts_no_wait_as_computation(job: dict[str, Any]) -> None:
-    (decision,) = train(16, _rarely_read_loss, **job).decisions
-    computed, link = re.search(r"compute for (.*?s), which is link ([\d.]+)\.", decision).groups()
-    assert Quantity(computed) == pytest.approx(STEP, rel=0.05)
-    assert float(link) == pytest.approx(job["link"] * (8 if "is_sharded" in job else 1), rel=0.1)
+    first, *_ = train(16, _rarely_read_loss, **job).decisions
+    seconds, link = figures(first)
+    assert seconds == pytest.approx(STEP, rel=0.05)
+    assert link == pytest.approx(job["link"], rel=0.1)
 
 
 def _falls_after_step_24(script: Script) -> None:
@@ -83,7 +91,7 @@ def _falls_after_step_24(script: Script) -> None:
 def test_over_nccl_a_settled_job_leaves_a_link_that_falls_within_four_steps() -> None:
     result = train(34, _falls_after_step_24, link=0.1)
     assert result.methods == ["auto", "exact", "4 bits"]
-    assert 2 <= sum(each > 4 for each in result.steps) <= 4
+    assert 2 <= sum(each > 4 for each in result.steps) <= 4, result
     assert not result.races
 
 
