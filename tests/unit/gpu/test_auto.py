@@ -54,7 +54,7 @@ def _accumulate(has_no_sync: bool, script: Script) -> None:
 @pytest.mark.parametrize("has_no_sync", [True, False])
 def test_accumulation_is_in_the_measurement(has_no_sync: bool) -> None:
     """Without ``no_sync()``, each of eight passes sends all gradients."""
-    first, *_ = train(6, partial(_accumulate, has_no_sync), link=2).decisions
+    first, *_ = train(10, partial(_accumulate, has_no_sync), link=2).decisions
     assert figures(first)[1] == pytest.approx(2 if has_no_sync else 16, rel=0.1)
 
 
@@ -89,9 +89,9 @@ def _falls_after_step_24(script: Script) -> None:
 
 
 def test_over_nccl_a_settled_job_leaves_a_link_that_falls_within_four_steps() -> None:
-    result = train(34, _falls_after_step_24, link=0.1)
+    result = train(34, _falls_after_step_24, link=0.01)
     assert result.methods == ["auto", "exact", "4 bits"]
-    assert 2 <= sum(each > 4 for each in result.steps) <= 4, result
+    assert 2 <= sum(each > 4 for each in result.steps) <= 4
     assert not result.races
 
 
