@@ -57,8 +57,7 @@ class Job:
             self.forward = DistributedDataParallel(
                 model, init_sync=False, bucket_cap_mb=self.bucket_cap_mb
             )
-            # With a method, averaged() averages the buffers instead.
-            self.forward.broadcast_buffers = self.broadcast_buffers and not method
+            self.forward.broadcast_buffers = self.broadcast_buffers
             if self.fp16_allreduce:
                 self.forward.register_comm_hook(None, fp16_compress_hook)
             if self.powersgd:

@@ -19,7 +19,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = store.parse(store.command_line("sync_batch_norm", __doc__, jobs=False), arguments)
     kept = store.read(options.json)
     wanted = () if options.kept else product(SEEDS, NODE_BATCHES)
-    missing = [(size, seed) for seed, size in wanted if not select(kept, node_batch=size, seed=seed)]
+    missing = [
+        (size, seed) for seed, size in wanted if not select(kept, node_batch=size, seed=seed)
+    ]
     split = cifar.load() if missing else None
     calls = [(split, *each) for each in missing]
     print(table(store.extend(options, train, calls, "{node_batch} samples, seed {seed}: {loss}")))

@@ -100,7 +100,10 @@ def measured(model: nn.Module) -> list[float]:
     def loss() -> Tensor:
         return cross_entropy(model.eval()(X), Y)
 
-    found = sharpness.low_pass(optimizer, loss, 0.3, 4), sharpness.epsilon_sharpness(optimizer, loss)
+    found = (
+        sharpness.low_pass(optimizer, loss, 0.3, 4),
+        sharpness.epsilon_sharpness(optimizer, loss),
+    )
     return [*(each.value for each in found), *(each.loss for each in found)]
 
 

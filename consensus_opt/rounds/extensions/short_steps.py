@@ -28,6 +28,7 @@ class ShortSteps(Extension):
 
     def __init__(self) -> None:
         self._steps = 0
+        self._has_sample = False  # whether the shards have yet to add up their norms
         self._clipping = Clipping()
         self._rare_rows = RareRows()
 
@@ -49,10 +50,13 @@ class ShortSteps(Extension):
             sample_gradients(step, lambda: self._clipping.note_gradients(_gradients(context)))
 
     def after_update(self, context: Context, state: State, step: Step) -> None:
-        if not self._samples_norms(context):
-            return
-        self._clipping.add_sample(context.shards)
-        self._clipping.add_verdict(context.engine.has_clipped())
+        if self._samples_norms(context):
+            self._has_sample = True
+            self._clipping.add_verdict(context.engine.has_clipped())
+        # The thread of a round in flight may be using the transport of the shards.
+        if self._has_sample and (context.shards.size == 1 or state.launched is None):
+            self._has_sample = False
+            self._clipping.add_sample(context.shards)
         if self._clipping.is_found and not parts.normalizes(context, state):
             context.diagnostics.risks.add(Risk.CLIPPED_SGD)
 

@@ -27,7 +27,7 @@ class Clipping:
     A sample is read when the next one is added, so the host does not wait for a GPU.
 
     Attributes:
-        is_found: Whether at least half of the latest samples were clipped.
+        is_found: Whether half of the latest samples have been clipped at some time.
     """
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ class Clipping:
 
     @torch.no_grad()
     def note_gradients(self, gradients: Sequence[Tensor]) -> None:
-        """Start to measure these gradients, which replace earlier ones of the same step."""
+        """Start to measure these gradients, which replace any that are not yet a sample."""
         real = [each for each in gradients if each.numel() and each.is_floating_point()]
         if not real:
             return
@@ -50,15 +50,17 @@ class Clipping:
         self._noted = start_copy_to_host(torch.stack(measures))
 
     def add_sample(self, shards: Transport) -> None:
-        """End a step whose gradients were noted; collective over the shards of a worker."""
-        earlier, self._in_flight, self._noted = self._in_flight, self._noted, None
+        """Take the noted gradients as a sample; collective over the shards of a worker."""
+        earlier = self._in_flight
+        self._in_flight = self._noted
+        self._noted = None
         own = torch.zeros(_MEASURES + 1, device="cpu") if earlier is None else earlier()
         of_shards = shards.gather(own) if shards.size > 1 else own.unsqueeze(0)
         sample = of_shards.amax(0)
         sample[0] = of_shards[:, 0].norm()
         if sample.isfinite().all() and sample.all():
             self._window.append(sample)
-            self.is_found = _is_capped(torch.stack(list(self._window)))
+            self.is_found |= _is_capped(torch.stack(list(self._window)))
 
     def add_verdict(self, is_clipped: bool) -> None:
         """End a step of an engine that clips the gradients itself, and tells whether it has."""

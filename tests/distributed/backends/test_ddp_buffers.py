@@ -218,6 +218,7 @@ def gradients_may_be_accumulated_and_the_model_compiled(rank: int) -> None:
 def join_and_a_hook_for_the_buffers_keep_their_effect(rank: int) -> None:
     def uneven(job: Job) -> None:
         job.train(4)
+        job.evaluate()  # in join() the last rank's statistics count, so let them begin alike
         with job.ddp.join():
             job.train(2 + 2 * rank)
         job.evaluate()

@@ -20,7 +20,6 @@ from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.nn.utils import clip_grad_norm_
 
-from benchmarks.common.models import GPT
 from consensus_opt import ConsensusOptimizer, controlled_streaming, low_rank_gradients
 from consensus_opt.integrations import fsdp
 from consensus_opt.integrations.torch_distributed import TorchTransport
@@ -68,6 +67,20 @@ def ids(rows: int, source: torch.Generator) -> tuple[Tensor, Tensor]:
     x = torch.multinomial(torch.arange(1.0, 4001) ** -0.5, rows, True, generator=source)
     is_true = torch.rand(rows, generator=source) > 0.1
     return x, topics[x].where(is_true, torch.randint(10, (rows,), generator=source))
+
+
+class LanguageModel(nn.Module):
+    """Its tables of positions and of tokens are most of it, and the second is tied to its head."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.tokens, self.positions = nn.Embedding(2000, 16), nn.Embedding(2048, 16)
+        self.block = nn.TransformerEncoderLayer(16, 2, 32, 0.0, batch_first=True)
+
+    def forward(self, text: Tensor) -> Any:
+        x = self.tokens(text) + self.positions(torch.arange(text.shape[1]))
+        mask = nn.Transformer.generate_square_subsequent_mask(text.shape[1])
+        return self.block(x, mask) @ self.tokens.weight.T
 
 
 CLIPPED = Script(mlp, points, 8, SGD, clip=1.0)
@@ -153,7 +166,7 @@ def a_language_model_goes_on_streaming(rank: int) -> None:
         tokens = torch.multinomial(1 / torch.arange(1.0, 2001), rows * 33, True, generator=source)
         return tokens.view(rows, 33)[:, :-1], tokens.view(rows, 33)[:, 1:]
 
-    assert method_after(Script(GPTMODEL, text, 16, torch.optim.AdamW), 8) == STREAMING
+    assert method_after(Script(LanguageModel, text, 4, torch.optim.AdamW), 8) == STREAMING
 
 
 @CHECKS.add

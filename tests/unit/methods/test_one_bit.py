@@ -16,6 +16,7 @@ from consensus_opt import (
     local_sgd,
     streaming,
 )
+from tests.support.as_named import as_named
 from tests.support.noise import ADAM, SGD, Run
 from tests.support.problems import same
 from tests.support.thoroughness import crossed
@@ -294,6 +295,7 @@ def test_a_constant_rate_is_raised_where_the_job_can_measure_it() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["step", "inner step", "tensor rate"])
+@as_named()
 def test_a_compiled_step_is_compiled_once_while_the_weights_change_their_size(way: str) -> None:
     torch.compiler.reset()
     lr = torch.tensor(2e-3) if way == "tensor rate" else 2e-3  # its gain follows the weights' size

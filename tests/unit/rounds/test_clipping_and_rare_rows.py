@@ -76,4 +76,6 @@ def test_rows_are_rare_if_they_change_from_step_to_step_in_a_large_part_of_the_m
 
 def test_positions_and_the_tokens_of_a_text_are_not_rare() -> None:
     assert not finds_rare_rows(partial(torch.arange, 128))
-    assert not finds_rare_rows(partial(torch.multinomial, 1 / torch.arange(1.0, 10_001), 4096, True))
+    assert not finds_rare_rows(
+        partial(torch.multinomial, 1 / torch.arange(1.0, 10_001), 4096, True)
+    )
