@@ -28,7 +28,7 @@ from consensus_opt.backends.launcher import local_size
 from consensus_opt.patching import patched, wrap
 from consensus_opt.transports.tensors import is_capturing
 
-MIN_NODE_BATCH = 32
+MIN_NODE_BATCH = 16
 """The samples that a node needs; docs/results.md shows what fewer cost."""
 MAX_SHARE = 0.1
 """The share of a step that the layers may spend on the link between the nodes."""

@@ -105,9 +105,9 @@ class Engine:
     def watch_clipping(self) -> None:
         """Prepare :meth:`has_clipped` for the coming update."""
 
-    def has_clipped(self) -> bool:
-        """Tell whether the engine itself has clipped the gradients of that update."""
-        return False
+    def has_clipped(self) -> Tensor | None:
+        """Return a flag on any device if the engine itself may have clipped those gradients."""
+        return None
 
     def begin_step(self) -> bool:
         """Start a step; return False if it must not advance the clock (contract C4).

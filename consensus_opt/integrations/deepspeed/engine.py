@@ -39,7 +39,8 @@ class Masters:
         around_update: Returns a context for the optimizer's update, without the scheduler's step.
         written: What a script has written to the model, and not to the masters.
         wants_norm: Whether the method needs the gradient norm.
-        wants_norm_once: Whether the next update has to give it in any case.
+        watches_clipping: Whether the next update has to give ``norm`` in any case.
+        norm: The gradient norm as the engine has it, which may be on a GPU.
     """
 
     def __init__(self, engine: Any, shards: Any) -> None:
@@ -50,7 +51,8 @@ class Masters:
         self.applied = False
         self.is_stale = False
         self.wants_norm = False
-        self.wants_norm_once = False
+        self.watches_clipping = False
+        self.norm: Tensor | float | None = None
         self._step = engine.step
         self._is_stage_3 = engine.zero_optimization_stage() == 3
         self._stage_3_group: dict[str, Any] = {}  # persistent: schedulers store values in it
@@ -83,11 +85,12 @@ class Masters:
     def step(self, *args: Any, **kwargs: Any) -> Any:
         """Take the engine's step, which may skip the update or only accumulate."""
         updates = self.steps_next
-        wants_norm = self.wants_norm or self.wants_norm_once
-        self.wants_norm_once = False
-        norm_of = self._norm_before() if wants_norm and updates else None
+        needs_norm = self.wants_norm or self.watches_clipping
+        norm_of = self._norm_before() if needs_norm and updates else None
         loss = (self.optimizer_step or self._step)(*args, **kwargs)
-        self.gradient_norm = None if norm_of is None else norm_of()
+        self.norm = None if norm_of is None else norm_of()
+        self.gradient_norm = float(self.norm) if self.wants_norm and self.norm is not None else None
+        self.watches_clipping = False
         self.applied = updates and not getattr(self.engine.optimizer, "overflow", False)
         if self.applied:  # the update has rebuilt the model's weights
             self.is_stale = False
@@ -134,7 +137,7 @@ class Masters:
         if not optimizer.persistent_parameters and torch.cuda.is_available():
             torch.cuda.current_stream().synchronize()  # the next all-gathers use another stream
 
-    def _norm_before(self) -> Callable[[], float]:
+    def _norm_before(self) -> Callable[[], Tensor | float]:
         """Return a function that gives this step's gradient norm once the step is over.
 
         ZeRO and 16-bit optimizers compute the norm, but ``FP16_UnfusedOptimizer`` leaves in the
@@ -144,11 +147,11 @@ class Masters:
         optimizer = self.engine.optimizer
         if not hasattr(optimizer, "_global_grad_norm"):
             gradients = [p.grad for p in self.engine.module.parameters() if p.grad is not None]
-            norm = float(norms(gradients).norm()) if gradients else 0.0
+            norm = norms(gradients).norm() if gradients else 0.0
             return lambda: norm
         scaled = type(optimizer).__name__ == "FP16_UnfusedOptimizer"
         scale = float(optimizer.loss_scale) if scaled else 1.0
-        return lambda: float(optimizer._global_grad_norm) / scale
+        return lambda: optimizer._global_grad_norm / scale
 
 
 class DeepSpeedEngine(ReducingEngine):
@@ -179,11 +182,13 @@ class DeepSpeedEngine(ReducingEngine):
         return self.optimizer.gradient_norm
 
     def watch_clipping(self) -> None:
-        self.optimizer.wants_norm_once = self.optimizer.engine.gradient_clipping() > 0
+        self.optimizer.watches_clipping = self.optimizer.engine.gradient_clipping() > 0
 
-    def has_clipped(self) -> bool:
-        limit = self.optimizer.engine.gradient_clipping()
-        return bool(self.optimizer.applied and 0 < limit < (self.optimizer.gradient_norm or 0.0))
+    def has_clipped(self) -> Tensor | None:
+        limit, norm = self.optimizer.engine.gradient_clipping(), self.optimizer.norm
+        if norm is None or not (limit > 0 and self.optimizer.applied):
+            return None
+        return norm > limit if isinstance(norm, Tensor) else torch.tensor(norm > limit, device="cpu")
 
     def begin_step(self) -> bool:
         """Record the learning rate, unless gradients only accumulate."""

@@ -16,8 +16,8 @@ from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming import parts
 from consensus_opt.transports.tensors import local
 
-_FIRST_STEPS, _CLIPPING_INTERVAL = 16, 8
-"""Norms are sampled in each of the first steps, and then at this interval."""
+_FIRST_STEPS, _CLIPPING_INTERVAL = 256, 8
+"""Norms are sampled in each of the first steps, and then at this interval: they may grow."""
 _ROWS_INTERVAL = 256
 _ROWS_STEPS = 2, 3, 5
 """In each such interval, the two steps whose rows are compared, and the one that judges them."""
@@ -52,7 +52,8 @@ class ShortSteps(Extension):
     def after_update(self, context: Context, state: State, step: Step) -> None:
         if self._samples_norms(context):
             self._has_sample = True
-            self._clipping.add_verdict(context.engine.has_clipped())
+            if (is_clipped := context.engine.has_clipped()) is not None:
+                self._clipping.add_verdict(is_clipped)
         # The thread of a round in flight may be using the transport of the shards.
         if self._has_sample and (context.shards.size == 1 or state.launched is None):
             self._has_sample = False

@@ -35,6 +35,7 @@ class Clipping:
         self._noted: Callable[[], Tensor] | None = None
         self._in_flight: Callable[[], Tensor] | None = None
         self._window: deque[Tensor] = deque(maxlen=_WINDOW)
+        self._verdict: Callable[[], Tensor] | None = None
         self._clipped_by_engine: deque[bool] = deque(maxlen=_WINDOW)
 
     @torch.no_grad()
@@ -62,10 +63,12 @@ class Clipping:
             self._window.append(sample)
             self.is_found |= _is_capped(torch.stack(list(self._window)))
 
-    def add_verdict(self, is_clipped: bool) -> None:
-        """End a step of an engine that clips the gradients itself, and tells whether it has."""
-        self._clipped_by_engine.append(is_clipped)
-        self.is_found |= sum(self._clipped_by_engine) >= _CAPPED
+    def add_verdict(self, is_clipped: Tensor) -> None:
+        """Take the flag of an engine that clips the gradients itself."""
+        if self._verdict is not None:
+            self._clipped_by_engine.append(bool(self._verdict()))
+            self.is_found |= sum(self._clipped_by_engine) >= _CAPPED
+        self._verdict = start_copy_to_host(is_clipped)
 
 
 def _is_capped(samples: Tensor) -> bool:

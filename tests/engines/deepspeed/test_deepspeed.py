@@ -26,7 +26,7 @@ AT_FOUR = [
     *("trajectories", "accumulates_bf16_in_fp32", "quadratic_sync", "r143", "r144"),
     *("r146", "r150", "r151", "r154", "r155"),
     *("ways_to_an_optimizer", "shares_data"),
-    *("inside_averaged", "other_models", "gradient_targets", "no_norm"),
+    *("inside_averaged", "other_models", "gradient_targets", "no_norm", "clipped_streaming"),
     *("saves", "saved_by_fewer", "r148", "plain_checkpoint"),
 ]
 
@@ -109,6 +109,13 @@ def test_the_gradient_target_follows_the_norms_before_clipping(four: Reports, ki
         assert found[kind] == pytest.approx(expected, rel=tolerance)
         if kind == "0-fp32":
             assert found["clipped"] == pytest.approx([expected[0]] * 2, rel=tolerance)
+
+
+@needs("clipped_streaming")
+def test_streaming_changes_to_low_rank_gradients_if_the_engine_clips_for_sgd(four: Reports) -> None:
+    changed = dict.fromkeys(("0 0.01", "2 0.01", "3 0.01"), "low_rank_gradients")
+    for report in four:
+        assert report["clipped_streaming"] == changed | {"2 100.0": "controlled_streaming"}
 
 
 @needs("no_norm")

@@ -89,6 +89,15 @@ def targets(stage: int, dtype: str, clipping: float) -> list[float | None]:
 
 
 @CHECKS.add
+def clipped_streaming(folder: Path) -> dict[str, str]:
+    found = {}
+    for stage, limit in freeing([(0, 0.01), (2, 0.01), (3, 0.01), (2, 100.0)]):
+        engine = make(stage, consensus={"method": "controlled_streaming"}, gradient_clipping=limit)
+        found[f"{stage} {limit}"] = consensus_of(train(engine, range(10))).method.name
+    return found
+
+
+@CHECKS.add
 def no_norm(folder: Path) -> str:
     try:
         make(1, consensus=PHI, zero={"compute_grad_norm": False})
