@@ -18,7 +18,7 @@ _MIN_ROWS, _MAX_ROWS = 256, 1 << 20
 _TOUCHED = 0.25
 """A step gives a gradient to at most this share of a rare table's rows."""
 _NEW = 0.5
-"""More than this share of the sum of its rows' norms is in rows that the last step left out."""
+"""More than this share of its gradient's squared norm is in rows that the last step left out."""
 _OF_MODEL = 0.25
 """Rare tables matter if together they have this share of the trained values."""
 
@@ -73,4 +73,5 @@ def _is_rare(before: Tensor, now: Tensor) -> bool:
     """Tell from the norms of its rows in two steps whether a table's rows are rare."""
     if not before.any() or now.count_nonzero() > _TOUCHED * len(now):
         return False
-    return bool(now[before == 0].sum() > _NEW * now.sum())
+    squares = now.double().square()
+    return bool(squares[before == 0].sum() > _NEW * squares.sum())

@@ -128,7 +128,6 @@ def keeps_the_loss_by_its_change(script: Script) -> None:
         unchanged, _ = final_loss(script, STREAMING)
     assert method == low_rank_gradients()
     assert ours < plain + GAP < unchanged, (plain, ours, unchanged)
-    print("FIGURES", plain, ours, unchanged)
 
 
 def method_after(script: Script, steps: int = 12) -> Any:
@@ -154,7 +153,7 @@ def a_compiled_step_keeps_the_loss(rank: int) -> None:
 
 @CHECKS.add
 def the_same_habits_with_the_other_kind_of_optimizer_go_on_streaming(rank: int) -> None:
-    assert method_after(CLIPPED._replace(inner=torch.optim.AdamW)) == STREAMING
+    assert method_after(CLIPPED._replace(inner=torch.optim.AdamW, clip=0.25)) == STREAMING
     assert method_after(CLIPPED._replace(clip=100.0)) == STREAMING
     assert method_after(RARE_ROWS._replace(inner=SGD)) == STREAMING
     assert method_after(COMPILED._replace(inner=SGD)) == STREAMING
@@ -191,7 +190,7 @@ def in_join_it_warns_and_changes_after_the_block(rank: int) -> None:
 
     def uneven() -> None:
         with optimizer.join():
-            train(CLIPPED._replace(steps=2 if rank == 3 else 12), model, optimizer)
+            train(CLIPPED._replace(steps=2 if rank == 3 else 12, clip=0.25), model, optimizer)
 
     (text,) = warnings_of(uneven)
     assert "clips its own gradients" in text
@@ -209,7 +208,8 @@ def under_tensor_parallelism_it_warns_and_goes_on(rank: int) -> None:
     model = mlp()
     inner = SGD(model.parameters())
     optimizer = ConsensusOptimizer(inner, STREAMING, model=model, transport=across, shards=shards)
-    (text,) = warnings_of(partial(train, CLIPPED._replace(steps=12), model, optimizer, rank // 2))
+    script = CLIPPED._replace(steps=12, clip=0.25)
+    (text,) = warnings_of(partial(train, script, model, optimizer, rank // 2))
     assert "shards= spans 2" in text
     assert (optimizer.method, optimizer.clock) == (STREAMING, 12)
 
