@@ -27,7 +27,7 @@ DEFAULT = f"controlled_streaming({SMALL})"
 FAR = f"controlled_streaming({SMALL}, max_bytes='link', exact_mean=False)"
 BIT, EIGHT_BITS = 34 / 1024, 260 / 1024
 """The share of fp32 that a block of 256 values takes with its scale."""
-HEADER_BYTES = 752
+HEADER_BYTES = 760
 Counts = dict[str, float]
 
 
