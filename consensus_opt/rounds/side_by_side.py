@@ -1,7 +1,6 @@
 """Counts the steps of a job that has several optimizers, as Muon and AdamW or those of a GAN."""
 
 import threading
-from typing import Any, Self
 
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.monitoring.risks import Risk
@@ -14,7 +13,7 @@ def begin_anew() -> None:
     vars(_LATEST).clear()
 
 
-class SideBySide:
+class _Group:
     """Optimizers with the same settings that have begun in the same step.
 
     It holds none of them, because each rank collects its garbage at other times.
@@ -23,18 +22,22 @@ class SideBySide:
         steps: Those of the job. One ends when an optimizer steps again.
     """
 
+    size = 0
+    found = Risk.NONE
+    due = Risk.NONE
+    is_announced = False
+
     def __init__(self, settings: object) -> None:
         self.steps = 0
         self._settings = settings
         self._have_stepped: set[int] = set()
 
     @classmethod
-    def to_join(cls, settings: object, *arguments: Any) -> Self:
+    def to_join(cls, settings: object) -> _Group:
         """Return those that have just begun in this thread with the same settings, or new ones."""
-        found: Self | None = getattr(_LATEST, cls.__name__, None)
+        found: _Group | None = getattr(_LATEST, "group", None)
         if found is None or found.steps > 1 or found._settings != settings:
-            found = cls(settings, *arguments)
-            setattr(_LATEST, cls.__name__, found)
+            found = _LATEST.group = cls(settings)
         return found
 
     def count(self, number: int) -> bool:
@@ -45,13 +48,6 @@ class SideBySide:
             self._have_stepped.clear()
         self._have_stepped.add(number)
         return has_ended
-
-
-class _Group(SideBySide):
-    size = 0
-    found = Risk.NONE
-    due = Risk.NONE
-    is_announced = False
 
 
 class Member:

@@ -67,7 +67,6 @@ class AutoExchange(LowRankExchange):
         self._given_link = settings.link
         self._allowed = candidates(settings.max_gap)
         super().__init__(LowRank(tolerance_for(settings.max_gap)))
-        self.checker.is_urgent = settings.link is None
 
     def connect(self, transport: Transport) -> None:
         """Choose anew, because the link may be another one."""
@@ -80,6 +79,7 @@ class AutoExchange(LowRankExchange):
         self._ended = 0  # the number of passes
         self._sizes = deque([_Size()], maxlen=_RECENT_PASSES + 1)  # the last is under way
         self.checker.own_times = self.checker.agreed_times = PassTimes()
+        self.checker.is_urgent = self._given_link is None
         if self.place.workers == 1:
             return
         if self._given_link is not None:
