@@ -178,7 +178,7 @@ class Choices:
             (has_skipped,) = largest(context, [not self._optimizer.step_applied])
         if has_skipped:
             return
-        if risk is Risk.DATA:
+        if risk in (Risk.DATA, Risk.RARE_ROWS, Risk.COMPILED_STEP):
             _shrink_second_moments(self._workers.keeper)
         if risk is Risk.FROZEN:  # the mean model lacks those that an engine with masters holds
             frozen = context.diagnostics.frozen.tensors(context.inventory)
@@ -221,7 +221,7 @@ def _as_set_later(choice: Method) -> Method:
 
 
 def _shrink_second_moments(keeper: Keeper) -> None:
-    """Give Adam the scale of the mean gradient, if it has seen only the workers' biased ones.
+    """Give Adam the scale of the mean gradient, if it has seen only the workers' own ones.
 
     Those are far longer, and would shorten the updates for hundreds of steps.
     """
