@@ -130,8 +130,8 @@ _SGD = partial(SGD, lr=0.01, momentum=0.9, weight_decay=1e-4)
 _ADAMW = partial(AdamW, lr=1e-4, betas=(0.9, 0.95), fused=True)
 _WORDS = 50304
 TASKS = {
-    "ResNet-50": Task(partial(resnet, (3, 4, 6, 3)), _SGD, partial(_images, 256, 224)),
-    "ViT-B": Task(partial(ViT, 768, 12, 224), _ADAMW, partial(_images, 256, 224)),
+    "ResNet-50": Task(partial(resnet, (3, 4, 6, 3)), _SGD, partial(_images, 128, 224)),
+    "ViT-B": Task(partial(ViT, 768, 12, 224), _ADAMW, partial(_images, 128, 224)),
     "GPT-2": Task(
         partial(GPT, 768, 12, _WORDS, 1024, True), _ADAMW, partial(_tokens, 16, 1024, _WORDS)
     ),

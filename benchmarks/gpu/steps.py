@@ -87,11 +87,8 @@ def beside_a_mirror(device: torch.device) -> Iterator[None]:
     """Start a process group of one rank, whose DDP passes for one of two."""
     backend = "nccl" if device.type == "cuda" else "gloo"
     dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)
-    with (
-        patch.object(DDPRoute, "_check"),
-        patch.object(Reading, "obstacle", None),
-        patch.object(torch.backends.cudnn, "benchmark", True),
-    ):
+    torch.backends.cudnn.benchmark = True
+    with patch.object(DDPRoute, "_check"), patch.object(Reading, "obstacle", None):
         yield
     dist.destroy_process_group()
 
