@@ -26,7 +26,9 @@ RULES: dict[str, Callable[[Sequence[Tensor]], Workers]] = {
     "DDP": Workers,
     "`low_rank_gradients()`": partial(Identical, method=co.low_rank_gradients()),
     **{
-        f"SparseLoCo, outer rate {rate:g}": partial(SparseLoCo, period=15, density=1 / 32, rate=rate)
+        f"SparseLoCo, outer rate {rate:g}": partial(
+            SparseLoCo, period=15, density=1 / 32, rate=rate
+        )
         for rate in (1.0, 0.6)
     },
 }

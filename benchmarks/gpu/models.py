@@ -27,7 +27,9 @@ class Block(nn.Module):
         )
 
     def forward(self, x: Tensor) -> Tensor:
-        heads = [each.unflatten(2, (-1, HEAD)).transpose(1, 2) for each in self.attend(x).chunk(3, 2)]
+        heads = [
+            each.unflatten(2, (-1, HEAD)).transpose(1, 2) for each in self.attend(x).chunk(3, 2)
+        ]
         attended = F.scaled_dot_product_attention(*heads, is_causal=self.is_causal)
         x = x + self.merge(attended.transpose(1, 2).flatten(2))
         return x + self.perceptron(x)

@@ -173,7 +173,16 @@ def measure_all(device: torch.device) -> Findings:
 
 def table(found: Findings) -> str:
     """Return a Markdown table of what `measure_all` has found on a GPU."""
-    headings = ["model", "method", "step", "over DDP", "launches", "host", "waits", "further memory"]
+    headings = [
+        "model",
+        "method",
+        "step",
+        "over DDP",
+        "launches",
+        "host",
+        "waits",
+        "further memory",
+    ]
     rows = []
     for name in filter(found.__contains__, TASKS):
         plain, copy = found[name][PLAIN], 4 * found[name]["parameters"]

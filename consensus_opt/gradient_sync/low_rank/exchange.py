@@ -9,7 +9,7 @@ import math
 import sys
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cache, partial
 from statistics import fmean
 from typing import Any
 
@@ -133,11 +133,12 @@ class LowRankExchange(Exchange):
             undo.callback(self.storage.after_write)
             with torch.inference_mode(False), torch.no_grad(), without_autocast():
                 groups = [each for each in self._groups if each.is_current(is_backward)]
+                frozen = cache(self._passes.frozen)
                 for group in groups:
                     if (weights := self._weights(group)) is not None:
                         group.shift(weights, is_backward, undo)
                         if group.checks_writes and not is_backward:
-                            group.watch_writes(weights, self._passes.frozen(), undo)
+                            group.watch_writes(weights, frozen(), undo)
                 for offset in self._shared if groups else ():
                     undo.callback(offset.weights.copy_, offset.weights.clone())
                     offset.weights.sub_(offset.values)

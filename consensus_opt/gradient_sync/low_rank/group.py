@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from consensus_opt.compression.checksums import checksum
-from consensus_opt.compression.gradients.low_rank.bases import MAX_SIDE, Bases
+from consensus_opt.compression.gradients.low_rank.bases import MAX_SIDE
 from consensus_opt.compression.gradients.low_rank.products import Matrix, Products
 from consensus_opt.compression.gradients.low_rank.self_check import arithmetic_for
 from consensus_opt.compression.gradients.low_rank.sides import CHUNK, Sides
@@ -107,7 +107,8 @@ class Group:
         self.is_exchanged = False
         self.sides = Sides([each.shape for each in members], self.device)
         self._arithmetic = arithmetic_for(device, dtype, workers)
-        self.bases = Bases(self.sides, self._arithmetic.eliminate)
+        self.bases = self._arithmetic.bases(self.sides)
+        self._shifts = self._arithmetic.shifts(device)
         self.control = control
         self.response = Response(workers, len(members), dtype, device)
         self.matrices: dict[int, Matrix] = {}
@@ -157,17 +158,13 @@ class Group:
 
     def shift(self, weights: list[Tensor], is_backward: bool, undo: ExitStack) -> None:
         """Subtract the offsets from the members' weights, until ``undo`` is closed."""
-        shifted = [weights[number] for number in self.matrices]
-        saved: list[Tensor] = []
-        if is_backward:
-            flat, copies = _copies_of(weights)
-            self._weight_samples = flat.take(self._sampled_weights).float()
-            saved = [copies[number] for number in self.matrices]
-        elif shifted:
-            _, saved = _copies_of(shifted)
-        if shifted:
-            undo.callback(torch._foreach_copy_, shifted, saved)
-            torch._foreach_sub_(shifted, self.offsets_like(weights))
+        offsets = {number: each.offset for number, each in self.matrices.items()}
+        if is_backward:  # it also samples the weights that have no offset
+            of_all = list(map(offsets.get, range(len(weights))))
+            saved = self._shifts.subtract(weights, of_all, undo)
+            self._weight_samples = saved.take(self._sampled_weights).float()
+        elif offsets:
+            self._shifts.subtract([weights[each] for each in offsets], [*offsets.values()], undo)
 
     def offsets_like(self, weights: Sequence[Tensor]) -> list[Tensor]:
         """Return the offsets of the ``matrices``, in the shapes of the members' weights."""
@@ -245,7 +242,7 @@ class Group:
         """Make the bases and the offsets of the next pass."""
         if not self.matrices:
             return
-        self.bases.follow(self.mean_factors)
+        self.bases.follow(self.mean_factors, self.control.ranks)
         response = self.response
         reach = response.reach * response.gain
         of_matrices = torch.stack([response.kept, reach, response.is_adaptive.float()])
@@ -260,13 +257,3 @@ class Group:
         """Return the residuals by name."""
         members = self.members
         return {members[i].gradient.name: each.residual for i, each in self.matrices.items()}
-
-
-def _copies_of(weights: list[Tensor]) -> tuple[Tensor, list[Tensor]]:
-    """Copy tensors of one dtype into a flat one; return that, and a view of it for each."""
-    sizes = [each.numel() for each in weights]
-    flat = weights[0].new_empty(sum(sizes))
-    parts = flat.split_with_sizes(sizes)
-    views = [part.view(each.shape) for part, each in zip(parts, weights, strict=True)]
-    torch._foreach_copy_(views, weights)
-    return flat, views

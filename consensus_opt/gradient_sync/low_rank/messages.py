@@ -82,7 +82,7 @@ class Plan:
             torch._foreach_copy_(whole, [flat[..., span] for span in self._spans])
         self._products.take(flat, group.bases, group.own_factors)
         own = group.own_factors.view(*flat.shape[:-1], -1, CHUNK)
-        factors.copy_(own.index_select(-2, self._chunks.on_device()))
+        torch.index_select(own, -2, self._chunks.on_device(), out=factors)
 
     def restore(self, message: Tensor, flat: Tensor) -> None:
         """Write what the mean message stands for to the bucket."""

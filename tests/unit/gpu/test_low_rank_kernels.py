@@ -13,7 +13,8 @@ from tests.unit.gpu.test_kernels import CPU, use_triton
 
 def interpret(_: int) -> list[str]:
     use_triton(is_interpreted=True)
-    return [self_check.difference(CPU), self_check.difference(CPU, ranks=(3, 24))]
+    high_ranks = self_check.Case([(130, 260), (70, 64)], (96, 48), 0)
+    return [self_check.difference(CPU), self_check.difference(CPU, [high_ranks], [torch.float32])]
 
 
 def test_the_kernels_give_what_the_plain_operations_give() -> None:

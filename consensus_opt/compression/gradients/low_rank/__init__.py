@@ -2,6 +2,9 @@
 
 - ``sides``: lays the rows and the columns of all matrices along one axis.
 - ``bases``: the vectors on which the workers project, and the scales of rows and columns.
-- ``products``: the operations that touch each value of a matrix. ``fused`` does the same on a GPU,
-  with one launch of the Triton ``kernels`` for all matrices.
+- ``products``: the operations that touch each value of a matrix.
+- ``shifts``: subtracts the offsets from the weights, and restores the weights afterward.
+- ``fused``: does the work of those three on a GPU, where one launch serves all matrices. Its Triton
+  code is in ``kernels`` and ``basis_kernels``.
+- ``self_check``: compares the two implementations, and chooses one.
 """

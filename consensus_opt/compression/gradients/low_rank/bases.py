@@ -9,14 +9,14 @@ processors and libraries. So whatever a receiver uses is made of small integers,
 exact in any order, of powers of two, and of single operations that IEEE 754 rounds alike anywhere.
 """
 
-from collections.abc import Callable
+from collections.abc import Sequence
 from functools import cached_property
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from consensus_opt.compression.gradients.low_rank.sides import CHUNK, Sides, in_chunks, in_vectors
+from consensus_opt.compression.gradients.low_rank.sides import CHUNK, Sides, in_chunks
 from consensus_opt.compression.parameters.factors import LEVELS, to_integers
 from consensus_opt.transports.tensors import start_copy_to_device
 
@@ -36,7 +36,7 @@ square of the mean would be a tenth above the true gradient's, which slows Adam 
 """
 DEPENDENT = 2.0**-10
 """A vector is dropped if less of its squared length lies outside of the earlier vectors."""
-_TINY = 1e-30
+TINY = 1e-30
 
 
 def eliminate(grams: Tensor) -> Tensor:
@@ -49,12 +49,12 @@ def eliminate(grams: Tensor) -> Tensor:
     both = torch.cat([grams, identity], 2)
     least = grams.diagonal(0, 1, 2) * DEPENDENT
     for k in range(rank):
-        row = both[:, k : k + 1]
-        pivot = row[:, :, k : k + 1].clone()
+        rest = both[:, k:, k : rank + k + 1]  # the other columns are finished, or still zero
+        row, below = rest[:, :1], rest[:, 1:]
+        pivot = row[:, :, :1].clone()
         is_independent = pivot > least[:, k, None, None]
         row *= is_independent
-        below = both[:, k + 1 :]
-        below -= below[:, :, k : k + 1] / torch.where(is_independent, pivot, 1.0) * row
+        below -= below[:, :, :1] / torch.where(is_independent, pivot, 1.0) * row
     return both[:, :, rank:]
 
 
@@ -70,9 +70,9 @@ class Bases:
             coefficients move nothing, and so a row without any gradient stays exactly zero.
     """
 
-    def __init__(self, sides: Sides, eliminate: Callable[[Tensor], Tensor] = eliminate) -> None:
+    def __init__(self, sides: Sides) -> None:
         self._sides = sides
-        self._eliminate = eliminate
+        self._ranks: list[int] = []
         self.squares = torch.ones(sides.length, dtype=torch.float32, device=sides.device)
         self.scales = torch.ones_like(self.squares)
         self.vectors = self.projectors = self.squares.new_empty(0, sides.length)
@@ -82,47 +82,60 @@ class Bases:
         """The scales before they are rounded."""
         return (self.squares + SCALE_FLOOR).sqrt_()
 
-    def follow(self, factors: Tensor) -> None:
-        """Make the next bases and scales from the mean factors, of the shape ``(rank, length)``."""
+    def follow(self, factors: Tensor, ranks: Sequence[int] = ()) -> None:
+        """Make the next bases and scales from the mean factors, of the shape ``(rank, length)``.
+
+        Each matrix gets as many vectors as ``ranks`` says, and by default as many as ``factors``.
+        """
+        ranks = list(ranks) or [len(factors)] * len(self._sides.shapes)
+        if ranks != self._ranks:
+            self._ranks = ranks
+            self.vectors, self.projectors = torch.zeros_like(factors), torch.zeros_like(factors)
+            self._arrange()
+        self._follow(factors)
+
+    def _arrange(self) -> None:
+        """Collect the matrices of each rank, so that none pays for the rank of another."""
         sides = self._sides
-        finite = factors.nan_to_num(0.0, 0.0, 0.0)
-        integers = self._rounded(in_chunks(finite), FACTOR_LEVELS)
-        self._follow_squares(integers)
+        self._by_rank: dict[int, tuple[Sides, Tensor]] = {}
+        for rank in set(self._ranks) - {0}:
+            numbers = [number for number, each in enumerate(self._ranks) if each == rank]
+            chunks = np.concatenate([sides.chunks(number, 1) for number in numbers])
+            own = Sides([sides.shapes[number] for number in numbers], sides.device)
+            self._by_rank[rank] = own, start_copy_to_device(chunks, sides.device)
 
-        grams = sides.sum(torch.bmm(integers, integers.mT).int()).float()
-        basis = self._rounded(self._combined(self._eliminate(grams), integers), LEVELS)
-        lengths = sides.spread(sides.sum(basis.square().sum(2, keepdim=True).long())).float()
-        probes = in_chunks(self._signs[: len(factors)])
-        projectors = torch.where(lengths > 0, basis * SENT_SHARE / lengths, probes)
-        self.vectors = in_vectors(basis).mul_(self.scales).contiguous()
-        self.projectors = in_vectors(projectors).div_(self.scales).contiguous()
+    def _follow(self, factors: Tensor) -> None:
+        for rank, (sides, chunks) in self._by_rank.items():
+            finite = in_chunks(factors[:rank]).index_select(0, chunks).nan_to_num_(0.0, 0.0, 0.0)
+            integers = _rounded(sides, finite, FACTOR_LEVELS)
+            scales = self._follow_squares(sides, chunks, integers)[:, None]
 
-    def _rounded(self, chunks: Tensor, levels: int) -> Tensor:
-        """Round each vector to integers, of which the largest has the magnitude ``levels``."""
-        largest = self._sides.largest(chunks.abs().amax(2)).clamp_(min=_TINY)
-        return chunks.div(largest[..., None]).mul_(levels).round_()
+            grams = sides.sum(torch.bmm(integers, integers.mT).int()).float()
+            basis = _rounded(sides, _combined(sides, eliminate(grams), integers), LEVELS)
+            lengths = sides.spread(sides.sum(basis.square().sum(2, keepdim=True).long())).float()
+            probes = in_chunks(self._signs[:rank]).index_select(0, chunks)
+            projectors = torch.where(lengths > 0, basis * SENT_SHARE / lengths, probes)
+            in_chunks(self.vectors[:rank]).index_copy_(0, chunks, basis.mul_(scales))
+            in_chunks(self.projectors[:rank]).index_copy_(0, chunks, projectors.div_(scales))
 
-    def _combined(self, weights: Tensor, integers: Tensor) -> Tensor:
-        """Combine the vectors of each side. The terms cancel, so the weights have two digits."""
-        high = to_integers(weights)
-        low = to_integers(weights - high.integers * high.units)
-        digits = self._sides.spread(torch.cat([high.integers, low.integers], 1).float())
-        units = self._sides.spread(torch.cat([high.units, low.units], 1))
-        first, second = torch.bmm(digits, integers).mul_(units).chunk(2, 1)
-        return first + second
+    def _follow_squares(self, sides: Sides, chunks: Tensor, integers: Tensor) -> Tensor:
+        """Let the scales of some chunks follow the sizes of the factors' entries, and return them.
 
-    def _follow_squares(self, integers: Tensor) -> None:
-        """Let the scales follow the sizes of the factors' entries; a side of zeros keeps them."""
-        sides = self._sides
-        latest = integers.square().sum(1) * self.scales.square().view(-1, CHUNK)
+        A side of zeros keeps its scales.
+        """
+        all_squares, all_scales = self.squares.view(-1, CHUNK), self.scales.view(-1, CHUNK)
+        latest = integers.square().sum(1) * all_scales[chunks].square_()
         totals = sides.sum(latest.ceil().long().sum(1)).float()
         means = sides.spread(totals / sides.sizes)[:, None]
-        squares = self.squares.view(-1, CHUNK)
+        squares = all_squares[chunks]
         relative = torch.where(means > 0, latest / means, squares)
-        self.squares = (squares * (1 - SCALE_RATE) + relative * SCALE_RATE).flatten()
+        squares = squares * (1 - SCALE_RATE) + relative * SCALE_RATE
         # Halving the exponent takes the root, and the offset rounds it to the nearest power of two.
-        exponents = (self.squares + SCALE_FLOOR).view(torch.int32) >> 23
-        self.scales = ((exponents + 128) >> 1 << 23).view(torch.float32)
+        exponents = (squares + SCALE_FLOOR).view(torch.int32) >> 23
+        scales = ((exponents + 128) >> 1 << 23).view(torch.float32)
+        all_squares.index_copy_(0, chunks, squares)
+        all_scales.index_copy_(0, chunks, scales)
+        return scales
 
     @cached_property
     def _signs(self) -> Tensor:
@@ -131,3 +144,19 @@ class Bases:
         length = self._sides.length
         signs = generator.choice(np.float32([-1, 1]) / 2**12, length + MAX_RANK)
         return start_copy_to_device(signs, self._sides.device).unfold(0, length, 1)
+
+
+def _rounded(sides: Sides, chunks: Tensor, levels: int) -> Tensor:
+    """Round each vector in place to integers, of which the largest has the magnitude ``levels``."""
+    largest = sides.largest(chunks.abs().amax(2)).clamp_(min=TINY)
+    return chunks.div_(largest[..., None]).mul_(levels).round_()
+
+
+def _combined(sides: Sides, weights: Tensor, integers: Tensor) -> Tensor:
+    """Combine the vectors of each side. The terms cancel, so the weights have two digits."""
+    high = to_integers(weights)
+    low = to_integers(weights - high.integers * high.units)
+    digits = sides.spread(torch.cat([high.integers, low.integers], 1).float())
+    units = sides.spread(torch.cat([high.units, low.units], 1))
+    first, second = torch.bmm(digits, integers).mul_(units).chunk(2, 1)
+    return first + second

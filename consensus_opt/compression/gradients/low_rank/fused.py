@@ -1,24 +1,43 @@
-"""The operations of ``products.py`` on a GPU, each in one or two launches for all matrices."""
+"""``bases.py``, ``products.py`` and ``shifts.py`` on a GPU, where one launch serves all matrices."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
+from functools import cache, lru_cache
 from importlib import import_module
-from itertools import accumulate
+from itertools import accumulate, count
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from consensus_opt.compression.gradients.columns import ceil_div
-from consensus_opt.compression.gradients.low_rank.bases import Bases
+from consensus_opt.compression.gradients.low_rank.bases import FACTOR_LEVELS, Bases
 from consensus_opt.compression.gradients.low_rank.products import Matrix, Products
+from consensus_opt.compression.gradients.low_rank.shifts import Shifts
+from consensus_opt.compression.gradients.low_rank.sides import padded
 from consensus_opt.compression.gradients.tables import Table
 from consensus_opt.compression.parameters.blocks import ADDRESSABLE
+from consensus_opt.compression.parameters.factors import LEVELS
 
-BAND, STRIDE = 32, 64
-"""A program of ``take`` has so many rows or columns, and goes along them in such strides."""
-TILE = {"TILE_ROWS": 64, "TILE_COLUMNS": 64}
-_LEAST_RANK = 16
-"""Triton multiplies no thinner matrices."""
+# The sizes of the kernels' tiles, with Triton's options. The sweeps have them for each padded rank.
+ROW_SWEEPS = {
+    16: {"BAND": 32, "STRIDE": 64},
+    32: {"BAND": 32, "STRIDE": 64},
+    64: {"BAND": 32, "STRIDE": 64},
+    128: {"BAND": 32, "STRIDE": 32},
+}
+COLUMN_SWEEPS = {
+    16: {"BAND": 32, "STRIDE": 128},
+    32: {"BAND": 32, "STRIDE": 128},
+    64: {"BAND": 32, "STRIDE": 64},
+    128: {"BAND": 32, "STRIDE": 32},
+}
+VECTORS = {"BLOCK": 16, "PLACES": 256}
+EXPAND = {"BLOCK": 16, "ROWS": 64, "COLUMNS": 64}
+LOOK_AHEAD = {"ROWS": 32, "COLUMNS": 128}
+SHIFT = {"VALUES": 4096}
+_ALIGN = 4
+"""A thread loads so many values at once, if all rows begin at multiples of it."""
 
 
 class _Entry(NamedTuple):
@@ -42,76 +61,194 @@ class _Entry(NamedTuple):
 
 
 class _Grid:
-    """A table in which each program looks up its matrix; a matrix has ``tiles`` programs."""
+    """A table in which each program looks up its entry; an entry has ``tiles`` programs."""
 
-    def __init__(self, matrices: Sequence[Matrix], tiles: Callable[[_Entry], int]) -> None:
-        entries = list(map(_Entry.of, matrices))
+    def __init__[Entry: tuple[int, ...]](
+        self,
+        entries: Sequence[Entry],
+        tiles: Callable[[Entry], int],
+        device: torch.device,
+        **constants: int,
+    ) -> None:
         *firsts, self._programs = accumulate(map(tiles, entries), initial=0)
         rows = [(first, *entry) for first, entry in zip(firsts, entries, strict=True)]
-        self._table = Table(rows, matrices[0].residual.device)
+        self._table = Table(rows, device)
         self._count = len(entries)
+        self._constants = constants
 
-    def launch(self, name: str, **arguments: Any) -> None:
+    def launch(self, name: str, *arguments: Any, **constants: int) -> None:
         table = self._table.on_device()
-        launch(name, self._programs, table, self._count, **arguments)
+        launch(name, self._programs, table, self._count, *arguments, **self._constants, **constants)
+
+
+class FusedBases(Bases):
+    """Launches ``basis_kernels.py``.
+
+    Attributes:
+        integers: The vectors without their scales, in fp16.
+    """
+
+    def _arrange(self) -> None:
+        sides = self._sides
+        entries = [
+            (sides.starts[2 * number + side], size, rank)
+            for number, rank in enumerate(self._ranks)
+            for side, size in enumerate(sides.shapes[number])
+            if rank
+        ]
+        places, padded_rank = VECTORS["PLACES"], _padded_rank(max(self._ranks))
+        warps = max(1, padded_rank // 8)
+        self._tiles = _Grid(
+            entries, lambda each: ceil_div(each[1], places), sides.device, **VECTORS
+        )
+        self._whole = _Grid(entries, lambda _: 1, sides.device, RANK=padded_rank, num_warps=warps)
+        self.integers = torch.zeros_like(self.vectors, dtype=torch.float16)
+        self._latest = torch.empty_like(self.squares)
+        self._spare_squares = self.squares.clone()
+
+        self._most = ceil_div(max(self._ranks), 16) * 16
+        vectors = len(entries) * self._most
+        self._digits = self.integers.new_empty(2 * vectors * self._most)
+        self._units = self.squares.new_empty(2 * vectors)
+        self._sums = self.squares.new_empty((self._most + 8) * vectors, dtype=torch.int32)
+        self._grams, largest, wide = self._sums.tensor_split([self._most * vectors, -6 * vectors])
+        self._largest = largest.view(2, -1).unbind()
+        *self._lengths, self._totals = wide.view(torch.int64).view(3, -1).unbind()
+
+    def _follow(self, factors: Tensor) -> None:
+        def run(name: str, *arguments: Any) -> None:
+            self._tiles.launch(name, *arguments, self._most, self._sides.length)
+
+        integers, combined = self.integers, self.projectors  # until the last kernel
+        largest, lengths, sizes = self._largest, self._lengths, (self._latest, self._totals)
+        self._sums.zero_()
+        run("find_largest", factors, largest[0])
+        run("round_vectors", factors, largest[0], float(FACTOR_LEVELS), integers, lengths[0])
+        run("find_grams", integers, self.scales, self._grams, *sizes)
+        self._whole.launch("eliminate", self._grams, self._digits, self._units, self._most)
+        run("combine", integers, self._digits, self._units, combined, largest[1])
+        run("round_vectors", combined, largest[1], float(LEVELS), integers, lengths[1])
+        self._spare_squares, self.squares = self.squares, self._spare_squares
+        outputs = self.squares, self.scales, self.vectors, self.projectors
+        run("write_bases", integers, lengths[1], self._signs, *sizes, self._spare_squares, *outputs)
 
 
 class FusedProducts(Products):
-    """Launches ``kernels.py``, for one worker and the dtypes in ``ADDRESSABLE``."""
+    """Launches ``kernels.py``, for one worker, ``FusedBases`` and the dtypes in ``ADDRESSABLE``."""
 
     def __init__(self, matrices: Sequence[Matrix]) -> None:
         super().__init__(matrices)
-        self._rank = _padded_rank(max(each.rank for each in matrices))
-        self._rows = _Grid(matrices, lambda each: ceil_div(each.height, BAND))
-        self._columns = _Grid(matrices, lambda each: ceil_div(each.width, BAND))
-        self._tiles = _Grid(matrices, _count_tiles)
+        entries, device = list(map(_Entry.of, matrices)), matrices[0].residual.device
+        self._most = max(each.rank for each in entries)
+        rank = _padded_rank(self._most)
+        align = _alignment(number for each in entries for number in (each.start, each.width))
+
+        def sweeps(size: Callable[[_Entry], int], tile: dict[str, int]) -> _Grid:
+            def bands(entry: _Entry) -> int:
+                return ceil_div(size(entry), tile["BAND"])
+
+            longest_first = sorted(
+                entries, key=lambda each: size(each) / (each.height * each.width)
+            )
+            return _Grid(longest_first, bands, device, ALIGN=align, RANK=rank, **tile)
+
+        def tiles(tile: dict[str, int]) -> _Grid:
+            def of_matrix(entry: _Entry) -> int:
+                return ceil_div(entry.height, tile["ROWS"]) * ceil_div(entry.width, tile["COLUMNS"])
+
+            return _Grid(entries, of_matrix, device, ALIGN=align, **tile)
+
+        self._rows = sweeps(lambda each: each.height, ROW_SWEEPS[rank])
+        self._columns = sweeps(lambda each: each.width, COLUMN_SWEEPS[rank])
+        self._places = _Grid(entries, _tiles_of_places, device, **VECTORS)
+        self._expanded, self._followed = tiles(EXPAND), tiles(LOOK_AHEAD)
 
     def take(self, flat: Tensor, bases: Bases, factors: Tensor) -> None:
-        arguments = self._arguments(flat, bases, factors)
-        arguments |= {"projectors": bases.projectors, "BAND": BAND, "STRIDE": STRIDE}
-        self._rows.launch("take", **arguments, OF_COLUMNS=0)
-        self._columns.launch("take", **arguments, OF_COLUMNS=1)
+        shared = bases.projectors, bases.vectors, bases.scales, factors, factors.shape[-1]
+        self._rows.launch("take_rows", flat.view(torch.int16), *shared, KIND=_kind(flat))
+        self._columns.launch("take_columns", *shared)
 
     def expand(self, factors: Tensor, bases: Bases, flat: Tensor) -> None:
-        self._tiles.launch("expand", **self._arguments(flat, bases, factors), **TILE)
+        assert isinstance(bases, FusedBases)
+        length = factors.shape[-1]
+        codes = bases.integers.new_empty(self._most, length)
+        rounded = bases.scales, codes, torch.empty_like(bases.scales), length
+        self._places.launch("round_factors", factors, *rounded)
+        arguments = flat.view(torch.int16), bases.integers, *rounded
+        self._expanded.launch("expand", *arguments, KIND=_kind(flat))
         torch.autograd.graph.increment_version(flat)  # as an operation in place does
 
     def look_ahead(self, kept: Tensor, reach: Tensor, smoothing: float) -> None:
-        kind = ADDRESSABLE.index(self.matrices[0].offset.dtype)
-        factors = {"kept": kept.contiguous(), "reach": reach.contiguous()}
-        self._tiles.launch("look_ahead", kind=kind, smoothing=smoothing, **factors, **TILE)
-
-    def _arguments(self, flat: Tensor, bases: Bases, factors: Tensor) -> dict[str, Any]:
-        return {
-            "flat": flat.view(torch.int16),
-            "kind": ADDRESSABLE.index(flat.dtype),
-            "vectors": bases.vectors,
-            "scales": bases.scales,
-            "factors": factors,
-            "length": factors.shape[-1],
-            "RANK": self._rank,
-        }
+        arguments = kept.contiguous(), reach.contiguous(), smoothing
+        self._followed.launch("look_ahead", *arguments, KIND=_kind(self.matrices[0].offset))
 
 
-def fused_eliminate(grams: Tensor) -> Tensor:
-    """Return what ``bases.eliminate`` returns."""
-    count, rank, _ = grams.shape
-    weights = torch.empty_like(grams)
-    size = _padded_rank(rank)
-    launch("eliminate", count, grams, weights, rank, RANK=size, num_warps=max(1, size // 8))
-    return weights
+class FusedShifts(Shifts):
+    """Saves and shifts the weights in one launch, unless there are gaps between their values."""
+
+    def __init__(self, device: torch.device) -> None:
+        super().__init__(device)
+        self._turns = count(1)
+        self._last_turn = torch.zeros(1, dtype=torch.int64, device=device)
+        self._grid = lru_cache(2)(_grid_of_weights)  # for a forward pass, and for a backward pass
+
+    def subtract(
+        self, weights: Sequence[Tensor], offsets: Sequence[Tensor | None], undo: ExitStack
+    ) -> Tensor:
+        if not all(map(Tensor.is_contiguous, weights)):
+            return super().subtract(weights, offsets, undo)
+        sizes = tuple(map(Tensor.numel, weights))
+        saved = weights[0].new_empty(sum(sizes))
+        of_offsets = tuple(0 if each is None else each.data_ptr() for each in offsets)
+        arguments = saved.view(torch.int16), self._last_turn, next(self._turns)
+
+        def run(restores: bool) -> None:
+            addresses = tuple(map(Tensor.data_ptr, weights))
+            grid = self._grid(addresses, of_offsets, sizes, saved.dtype, self._device)
+            grid.launch("shift", *arguments, RESTORES=restores, KIND=_kind(saved))
+
+        undo.callback(run, restores=True)
+        run(restores=False)
+        return saved
+
+
+def _grid_of_weights(
+    weights: tuple[int, ...],
+    offsets: tuple[int, ...],
+    sizes: tuple[int, ...],
+    dtype: torch.dtype,
+    device: torch.device,
+) -> _Grid:
+    entries = list(zip(weights, offsets, accumulate(sizes[:-1], initial=0), sizes, strict=True))
+    align = _alignment([*sizes, *(address // dtype.itemsize for address in weights)])
+    values = SHIFT["VALUES"]
+    return _Grid(entries, lambda each: ceil_div(each[-1], values), device, ALIGN=align, **SHIFT)
 
 
 def launch(name: str, programs: int, first: Tensor, *others: Any, **keywords: Any) -> None:
     """Run a kernel on the device of its first argument, on the current stream."""
-    kernel = getattr(import_module(f"{__package__}.kernels"), name)  # it imports Triton
     with torch.cuda.device_of(first):  # type: ignore[no-untyped-call]
-        kernel[(programs,)](first, *others, **keywords, enable_fp_fusion=False)
+        kernel_named(name)[(programs,)](first, *others, **keywords, enable_fp_fusion=False)
 
 
-def _count_tiles(entry: _Entry) -> int:
-    return ceil_div(entry.height, TILE["TILE_ROWS"]) * ceil_div(entry.width, TILE["TILE_COLUMNS"])
+@cache
+def kernel_named(name: str) -> Any:
+    """Return a kernel of either module; the first call imports Triton."""
+    modules = (import_module(f"{__package__}.{each}") for each in ("kernels", "basis_kernels"))
+    return next(getattr(each, name) for each in modules if hasattr(each, name))
+
+
+def _kind(values: Tensor) -> int:
+    return ADDRESSABLE.index(values.dtype)
+
+
+def _alignment(numbers: Iterable[int]) -> int:
+    return 1 if any(each % _ALIGN for each in numbers) else _ALIGN
+
+
+def _tiles_of_places(entry: _Entry) -> int:
+    return ceil_div(padded(entry.height) + padded(entry.width), VECTORS["PLACES"])
 
 
 def _padded_rank(rank: int) -> int:
-    return max(_LEAST_RANK, 1 << (rank - 1).bit_length())
+    return min(each for each in ROW_SWEEPS if each >= rank)

@@ -32,6 +32,7 @@ class Sides:
     """
 
     def __init__(self, shapes: Sequence[tuple[int, int]], device: torch.device) -> None:
+        self.shapes = shapes
         self._sizes = list(chain(*shapes))
         self.device = device
         self.count = len(self._sizes)
@@ -77,8 +78,3 @@ class Sides:
 def in_chunks(vectors: Tensor) -> Tensor:
     """View vectors of the shape ``(rank, length)`` as ``(chunks, rank, CHUNK)``."""
     return torch.unflatten(vectors, 1, (-1, CHUNK)).transpose(0, 1)
-
-
-def in_vectors(chunks: Tensor) -> Tensor:
-    """Undo :func:`in_chunks`."""
-    return chunks.transpose(0, 1).flatten(1)
