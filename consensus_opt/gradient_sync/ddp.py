@@ -91,11 +91,16 @@ class BucketHook:
 
         When the buckets change, residuals are copied. Those of one chunk are then held twice, and
         not those of the whole model. A gradient that is a chunk by itself keeps them in place.
+
+        On a GPU each chunk costs the host some launches. So DDP's usual buckets stay whole there,
+        which exceed their limit by their last gradient.
         """
         key = tuple(map(id, parameters))
         if key not in self._chunks:
             gradients = {Gradient.of(self.names[id(p)], p): p for p in parameters}
             most = _CHUNK_BYTES_ALONE if self.exchange.place.ranks == 1 else _CHUNK_BYTES
+            if flat.is_cuda and flat.nbytes - max(p.nbytes for p in parameters) <= _CHUNK_BYTES:
+                most = max(most, flat.nbytes)
             self._chunks[key] = list(fill(gradients, most))
         chunks = self._chunks[key]
         sizes = [sum(each.size for each in chunk) for chunk in chunks]
