@@ -27,15 +27,15 @@ ROW_SWEEPS = {
     128: {"BAND": 32, "STRIDE": 32},
 }
 COLUMN_SWEEPS = {
-    16: {"BAND": 32, "STRIDE": 128},
-    32: {"BAND": 32, "STRIDE": 128},
+    16: {"BAND": 32, "STRIDE": 64},
+    32: {"BAND": 32, "STRIDE": 64},
     64: {"BAND": 32, "STRIDE": 64},
     128: {"BAND": 32, "STRIDE": 32},
 }
 VECTORS = {"BLOCK": 16, "PLACES": 256}
 EXPAND = {"BLOCK": 16, "ROWS": 64, "COLUMNS": 64}
-LOOK_AHEAD = {"ROWS": 32, "COLUMNS": 128}
-SHIFT = {"VALUES": 4096}
+LOOK_AHEAD = {"ROWS": 16, "COLUMNS": 128}
+SHIFT = {"VALUES": 2048}
 _ALIGN = 4
 """A thread loads so many values at once, if all rows begin at multiples of it."""
 

@@ -94,8 +94,9 @@ def _corner(entry, width, ROWS: tl.constexpr, COLUMNS: tl.constexpr):
 
 
 @triton.jit
-def _residual(entry):
-    return multiple(entry + RESIDUAL, 16).to(tl.pointer_type(tl.float32))
+def _pointer(field, DTYPE: tl.constexpr, BYTES: tl.constexpr = 16):
+    """Load an address that is a multiple of so many bytes."""
+    return tl.multiple_of(tl.load(field).to(tl.pointer_type(DTYPE)), BYTES)
 
 
 @kernel
@@ -121,7 +122,7 @@ def take_rows(
     entry = entry_of(table, count, tl.program_id(0), FIELDS)
     height, width = _shape(entry, ALIGN)
     top = (tl.program_id(0) - tl.load(entry)).to(tl.int32) * BAND
-    residual, start = _residual(entry), multiple(entry + START, ALIGN)
+    residual, start = _pointer(entry + RESIDUAL, tl.float32), multiple(entry + START, ALIGN)
     rank, numbers = tl.load(entry + OWN_RANK), tl.arange(0, RANK)
     first = multiple(entry + FIRST_COLUMN, CHUNK)
 
@@ -164,7 +165,7 @@ def take_columns(
     entry = entry_of(table, count, tl.program_id(0), FIELDS)
     height, width = _shape(entry, ALIGN)
     left = (tl.program_id(0) - tl.load(entry)).to(tl.int32) * BAND
-    residual = _residual(entry)
+    residual = _pointer(entry + RESIDUAL, tl.float32)
     rank, numbers = tl.load(entry + OWN_RANK), tl.arange(0, RANK)
     first = multiple(entry + FIRST_ROW, CHUNK)
 
@@ -289,8 +290,8 @@ def look_ahead(
     first_row = tl.load(entry + FIRST_ROW)
     rows, columns = top + tl.arange(0, ROWS), left + tl.arange(0, COLUMNS)
 
-    pointers = _residual(entry) + corner + positions
-    offsets = multiple(entry + OFFSET, 16).to(tl.pointer_type(tl.int16))
+    pointers = _pointer(entry + RESIDUAL, tl.float32) + corner + positions
+    offsets = _pointer(entry + OFFSET, tl.int16)
     before = tl.load(pointers, is_held, 0.0)
     offset = _load(offsets, corner, positions, is_held, KIND) * smoothing
     of_rows = tl.load(reach + first_row + rows, rows < height, 0.0) * (1 - smoothing)
@@ -326,21 +327,19 @@ def shift(
     """
     entry = entry_of(table, count, tl.program_id(0), 5)
     BITS: tl.constexpr = tl.int32 if KIND == FP32 else tl.int16
-    weights = multiple(entry + 1, ALIGN * BITS.primitive_bitwidth // 8).to(
-        tl.pointer_type(tl.int16)
-    )
-    offsets = multiple(entry + 2, 16)
+    weights = _pointer(entry + 1, tl.int16, ALIGN * BITS.primitive_bitwidth // 8)
+    has_offset = tl.load(entry + 2) != 0
     begin, positions = (tl.program_id(0) - tl.load(entry)) * VALUES, tl.arange(0, VALUES)
     is_held = positions < multiple(entry + 4, ALIGN) - begin
     own = weights.to(tl.pointer_type(BITS)) + begin + positions
     copy = saved.to(tl.pointer_type(BITS)) + multiple(entry + 3, ALIGN) + begin + positions
     if RESTORES:
-        if (offsets != 0) & (tl.load(last_turn) >= turn):
+        if has_offset & (tl.load(last_turn) >= turn):
             tl.store(own, tl.load(copy, is_held), is_held)
     else:
         bits = tl.load(own, is_held)
-        if offsets != 0:
-            offset = _load(offsets.to(tl.pointer_type(tl.int16)), begin, positions, is_held, KIND)
+        if has_offset:
+            offset = _load(_pointer(entry + 2, tl.int16), begin, positions, is_held, KIND)
             if KIND == FP32:
                 values = bits.to(tl.float32, bitcast=True)
             else:
