@@ -1,11 +1,12 @@
-"""Do `controlled_streaming()`, `quantized_gradients()` and the others work on this node's GPUs?
+"""Do the methods work on this node's GPUs, and what do they cost there?
 
     make gpu
 
-It runs `consensus-opt verify` first, then the checks that verify lacks, and then the timings.
-There are four ranks, or two on a single GPU. Each check has its own processes and a time limit;
-one that fails is reported, and the others go on. ``--device cpu`` runs them over gloo.
-The last lines are a table for a report: what a step costs under each launcher, and without kernels.
+It runs `consensus-opt verify` first, then the checks that verify lacks, then the three studies of
+the manual's GPU page, and last the timings under each launcher. Checks have four ranks, or two on a
+single GPU. Each one has its own processes and a time limit; one that fails is reported, and the
+others go on. Results replace those of the same checks in the file, and `--tables` prints them.
+`--device cpu` tries the programs over gloo, with small models.
 """
 
 import argparse
@@ -13,9 +14,9 @@ import json
 import os
 import shutil
 import sys
+import tempfile
 import threading
 import time
-import warnings
 from collections.abc import Callable, Sequence
 from functools import partial
 from importlib.util import find_spec
@@ -31,16 +32,19 @@ from torch.nn.utils import parameters_to_vector
 from torch.optim import SGD
 
 import consensus_opt as co
+from benchmarks.common import launchers
 from benchmarks.common.measuring import among_ranks, command_line, medians, write_json
 from benchmarks.common.shapes import resnet50
-from benchmarks.gpu import example, hidden, verify
+from benchmarks.gpu import example, hidden, links, losses, steps, verify
+from benchmarks.gpu.steps import synchronizations
 from benchmarks.rounds import runs as rounds_runs
 from benchmarks.train.launch import Worker, launch
 from consensus_opt.elastic import store
 from consensus_opt.elastic.store import STORE
 from consensus_opt.integrations.torch_distributed import TorchTransport
+from consensus_opt.verify.job import software
 
-TIME = 1200.0
+TIME = 2700.0
 """Seconds for all checks together."""
 LIMIT = 180.0
 Findings = dict[str, Any]
@@ -148,16 +152,6 @@ def waits(worker: Worker) -> Findings:
     return {"waits without and with a round": found}
 
 
-def synchronizations(action: Callable[[], Any]) -> int:
-    """Return how often torch warns that the host waits for the GPU."""
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        torch.cuda.set_sync_debug_mode("warn")
-        action()
-        torch.cuda.set_sync_debug_mode("default")
-    return sum("called a synchronizing" in str(warning.message) for warning in caught)
-
-
 def overlap(worker: Worker) -> Findings:
     """Time steps with rounds that are waited for, and with rounds in the background."""
     contenders = {
@@ -218,6 +212,8 @@ CHECKS = {each.__name__: each for each in (compiled, dead_rank, elastic, waits)}
 TIMINGS = {each.__name__: each for each in (overlap, cost)}
 TOGETHER = CHECKS | TIMINGS
 """What ranks do together; rank 0 returns what it found."""
+STUDIES = {"steps": steps, "losses": losses, "links": links}
+"""Each of these modules has `measure_all` for one process, and a `table` of its results."""
 STEP_COSTS = {name: [name] for name in hidden.LAUNCHERS} | {"plain": ["torchrun", "--plain"]}
 """The arguments of `hidden`."""
 EXAMPLES = {
@@ -229,7 +225,10 @@ EXAMPLES = {
 
 
 def be_checked(name: str, device: str, file: Path) -> NoReturn:
-    """Be one of the ranks of a check."""
+    """Be one of the ranks of a check, or the process of a study."""
+    if name in STUDIES:
+        write_json(file, STUDIES[name].measure_all(torch.device(device)))
+        os._exit(0)
     with launch(device, "torch") as worker:
         found = TOGETHER[name](worker)
         if worker.first:
@@ -253,6 +252,8 @@ def check(name: str, device: str, ranks: int, timeout: float) -> Findings:
             found = verify.run(engine, kind, device, ranks, timeout)
         elif name in EXAMPLES:
             found = example.train(engine, kind, device, ranks, timeout)
+        elif name in STUDIES:
+            found = _study(name, device, timeout)
         elif name in STEP_COSTS:
             line = [*STEP_COSTS[name], f"--device={device}"]
             found = among_ranks(kind, ranks, hidden.__name__, line, timeout)
@@ -264,36 +265,68 @@ def check(name: str, device: str, ranks: int, timeout: float) -> Findings:
     return {"took": round(time.monotonic() - begun, 1), **found}
 
 
+def _study(name: str, device: str, timeout: float) -> Findings:
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder, "results.json")
+        line = [f"--device={device}", f"--check={name}", f"--rank-of={file}"]
+        launchers.execute([sys.executable, "-m", "benchmarks.gpu", *line], timeout).checked()
+        return json.loads(file.read_text())
+
+
+def setting(device: str) -> str:
+    """Name the hardware and the versions."""
+    if device == "cpu":
+        return f"CPUs only; {software()}"
+    return f"{torch.cuda.device_count()} x {torch.cuda.get_device_name()}; {software()}"
+
+
+def tables(results: Findings) -> str:
+    """Return the tables of the studies and of the launchers that have results."""
+    parts = [
+        f"{name}, on {found['setting']}\n\n{study.table(found)}"
+        for name, study in STUDIES.items()
+        if (found := results.get(name)) and "failed" not in found
+    ]
+    if timed := {" ".join(a): results[n] for n, a in STEP_COSTS.items() if n in results}:
+        parts.append(hidden.table(timed))
+    return "\n\n".join(parts)
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     """Make all checks; the exit status is 1 where one of them failed."""
     parser = command_line("gpu", __doc__)
-    everything = [*VERIFY, *CHECKS, *EXAMPLES, *STEP_COSTS, *TIMINGS]
+    everything = [*VERIFY, *CHECKS, *EXAMPLES, *STUDIES, *STEP_COSTS, *TIMINGS]
     parser.add_argument("--checks", nargs="+", choices=everything, default=everything)
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
     parser.add_argument("--ranks", type=int, choices=(2, 4), help="default: 4, or 2 on one GPU")
-    parser.add_argument("--check", choices=TOGETHER, help=argparse.SUPPRESS)
+    parser.add_argument("--tables", action="store_true", help="only print what the file holds")
+    parser.add_argument("--check", choices=[*TOGETHER, *STUDIES], help=argparse.SUPPRESS)
     options = parser.parse_args(arguments)
     if options.check:
         be_checked(options.check, options.device, options.rank_of)
+    is_stored = options.json is not None and options.json.exists()
+    results: Findings = json.loads(options.json.read_text()) if is_stored else {}
+    if options.tables:
+        print(tables(results))
+        return 0
     if options.device == "cuda" and not torch.cuda.is_available():
         print("torch finds no GPU here: nothing was checked, and nothing written")
         return 0
-    gpu = torch.cuda.get_device_name() if options.device == "cuda" else "none"
     gpus = torch.cuda.device_count() if options.device == "cuda" else 0
     ranks = options.ranks or (2 if gpus == 1 else 4)
     if 0 < gpus < ranks:
         print("Ranks share a GPU, which NCCL does not support: a check that hangs may be NCCL's.")
-    results: Findings = {"gpu": gpu, "torch": torch.__version__, "ranks": ranks}
     end = time.monotonic() + TIME
     for name in dict.fromkeys(options.checks):
         limit = 2 * LIMIT if name in VERIFY else LIMIT  # it is the first to compile the kernels
+        limit = 5 * LIMIT if name in STUDIES else limit
         timeout = max(1.0, min(limit, end - time.monotonic()))
-        results[name] = check(name, options.device, ranks, timeout)
+        found = check(name, options.device, ranks, timeout)
+        results[name] = {"setting": setting(options.device), **found}
         print(f"{name}: {json.dumps(results[name], indent=1)}", flush=True)
         write_json(options.json, results)
     failed = [name for name in options.checks if "failed" in results[name]]
-    print(f"\n{hidden.setting(options.device)}; failed checks: {', '.join(failed) or 'none'}\n")
-    print(hidden.table({" ".join(a): results[n] for n, a in STEP_COSTS.items() if n in results}))
+    print(f"\nFailed checks: {', '.join(failed) or 'none'}\n\n{tables(results)}")
     return int(bool(failed))
 
 

@@ -11,6 +11,8 @@ import tempfile
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import torch
+
 from benchmarks.common import launchers
 from benchmarks.common.report import markdown
 from benchmarks.gpu import text, unedited
@@ -57,8 +59,8 @@ def run(job: Job, device: str) -> Findings:
     return found if job.steps else found | {"seconds": ends[-1], "loss": written["loss"]}
 
 
-def measure_all(device: str) -> Findings:
-    return {"jobs": [run(job, device) for job in JOBS]}
+def measure_all(device: torch.device) -> Findings:
+    return {"jobs": [run(job, device.type) for job in JOBS]}
 
 
 def table(found: Findings) -> str:

@@ -192,5 +192,6 @@ def table(found: Findings) -> str:
             if "launches" in own:
                 cells += [f"{own['launches']:,}", f"{1000 * own['host seconds']:.0f} ms"]
                 cells += [str(own["waits"]), f"{(own['bytes'] - plain['bytes']) / copy:.1f}"]
-            rows.append([name, title if title == PLAIN else f"`{title}`", *cells])
+            row = [name, title if title == PLAIN else f"`{title}`", *cells]
+            rows.append(row + [""] * (len(headings) - len(row)))
     return markdown(headings, rows)
