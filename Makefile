@@ -36,7 +36,7 @@ test-long: test-setup ## every test in its long variant: all combinations, and f
 	@$(IN_ENV) CONSENSUS_OPT_LONG=1 $(PYTEST) --durations=15 --timeout=1800 $(ARGS)
 
 test-setup: $(STAMPS)/test $(STAMPS)/kernels
-	@$(MAKE) --no-print-directory engines || { test -z "$$CI" && \
+	@$(MAKE) --no-print-directory $(STAMPS)/engines || { test -z "$$CI" && \
 		echo "The tests of the engines that are left out will not run." >&2; }
 
 check: $(STAMPS)/test $(STAMPS)/kernels ## lint, and the unit tests, which need no engine
@@ -51,7 +51,7 @@ format: $(STAMPS)/lint ## rewrite the code as ruff formats it
 bench: $(STAMPS)/report $(STAMPS)/kernels ## time the codecs against a pass through memory, and rounds against a bare all-reduce (ARGS="--bandwidth 1Gbit" behind links, "--against COMMIT")
 	@$(IN_ENV) python -m benchmarks.rounds --json runs/rounds.json $(ARGS)
 
-gpu: ## run consensus-opt verify and further checks on GPUs, then time a step under each launcher (at most 20 minutes); does nothing without one
+gpu: ## run consensus-opt verify and further checks on GPUs, then measure steps, losses and slow links (at most 45 minutes); does nothing without one
 	@if ! test -e /dev/nvidiactl; then echo "There is no GPU here: nothing was checked."; \
 	elif python3 -c 'import click, networkx, numpy, pydantic, quantiphy, sklearn, torch, wrapt; assert torch.__version__ >= (2, 15) and torch.cuda.is_available()' 2>/dev/null; then \
 		python3 -m benchmarks.gpu --json benchmarks/results/gpu.json $(ARGS); \
@@ -70,7 +70,9 @@ reference: $(STAMPS)/docs ## rewrite docs/reference from the docstrings
 dist: $(STAMPS)/test ## build sdist and wheel, and try the wheel and a git URL in a new environment
 	@tools/dist.sh
 
-engines: $(STAMPS)/engines ## install Open MPI with mpi4py, Horovod and DeepSpeed
+engines: $(STAMPS)/test ## install Open MPI with mpi4py, DeepSpeed, and Horovod, with NCCL where there is a CUDA toolkit
+	@tools/engines.sh
+	@touch $(STAMPS)/engines
 
 newest: ## test engines and frameworks with the newest torch, DeepSpeed, transformers, accelerate and lightning
 	@tools/newest.sh $(PYTEST) $(ARGS)
@@ -110,6 +112,7 @@ $(STAMPS)/test: $(INSTALLER)
 	@source tools/lib.sh && debian_install dataset-fashion-mnist iproute2 || true
 	@mkdir -p $(@D) && touch $@ $(STAMPS)/demo $(STAMPS)/report $(STAMPS)/lint $(STAMPS)/docs
 
+# Without a GPU, the tests do not wait for the longer build with NCCL.
 $(STAMPS)/engines: tools/engines.sh tools/cxx20 $(STAMPS)/test
-	@tools/engines.sh
+	@test -e /dev/nvidiactl || export CONSENSUS_OPT_NCCL=0; tools/engines.sh
 	@mkdir -p $(@D) && touch $@

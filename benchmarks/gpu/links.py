@@ -1,6 +1,6 @@
 """How long `unedited.py` takes on two ranks, with NCCL's sockets behind a slow link.
 
-A job runs in a network of its own, whose loopback device is throttled. The steps of plain DDP and of
+A job runs in a network of its own, whose loopback device is throttled. The steps of DDP and of
 quantized gradients are all alike, so only a few of them are timed.
 """
 

@@ -135,7 +135,7 @@ class SparseLoCo(Workers):
 
 
 def _in_two_bits(values: Tensor) -> Tensor:
-    """Divide each row by sign and by size into four classes, and give each value its class's mean."""
+    """Divide each row into four classes by sign and size, and give each value its class's mean."""
     sizes = values.abs()
     classes = 2 * (values > 0) + (sizes > sizes.mean(1, keepdim=True))
     members = classes[:, None] == torch.arange(4, device=values.device)[:, None]

@@ -1,4 +1,4 @@
-"""The training from scratch: a GPT of 26 M parameters on the bytes of torch's and sympy's source."""
+"""The training from scratch: a GPT of 26 M parameters on the source code of torch and sympy."""
 
 import math
 import random
@@ -54,7 +54,7 @@ SIZES = {"cuda": Size(512, 8, 512, 64, 1000), "cpu": Size(64, 1, 8, 8, 20, files
 
 
 def adamw(parameters: Iterable[Tensor], lr: float, steps: int) -> torch.optim.lr_scheduler.LambdaLR:
-    """Return the scheduler of a new optimizer, whose rate warms up and then falls along a cosine."""
+    """Return the scheduler of a new optimizer, whose rate warms up and then follows a cosine."""
 
     def factor(step: int) -> float:
         return min((step + 1) / (_WARM_UP * steps), 0.51 + 0.49 * math.cos(math.pi * step / steps))

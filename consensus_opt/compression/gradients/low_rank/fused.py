@@ -1,4 +1,4 @@
-"""``bases.py``, ``products.py`` and ``shifts.py`` on a GPU, where one launch serves all matrices."""
+"""``bases.py``, ``products.py`` and ``shifts.py`` on a GPU, where a launch serves all matrices."""
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack

@@ -44,6 +44,7 @@ def multiple(field, OF: tl.constexpr):
 
 @triton.jit
 def padded(size):
+    """Return the places that a side of this size takes."""
     return (size + (CHUNK - 1)) // CHUNK * CHUNK
 
 
@@ -340,10 +341,7 @@ def shift(
         bits = tl.load(own, is_held)
         if has_offset:
             offset = _load(_pointer(entry + 2, tl.int16), begin, positions, is_held, KIND)
-            if KIND == FP32:
-                values = bits.to(tl.float32, bitcast=True)
-            else:
-                values = widened(KIND, 0.0, bits)
+            values = bits.to(tl.float32, bitcast=True) if KIND == FP32 else widened(KIND, 0.0, bits)
             _store(weights, begin, positions, values - offset, is_held, KIND)
         tl.store(copy, bits, is_held)
         if tl.program_id(0) == 0:

@@ -59,7 +59,7 @@ def arithmetic_for(device: torch.device, dtype: torch.dtype, workers: int) -> Ar
 
 @cache
 def has_kernels(device: torch.device, dtypes: tuple[torch.dtype, ...] = ADDRESSABLE) -> bool:
-    """Tell whether low-rank gradients use the kernels on this device, for weights of such dtypes."""
+    """Tell whether low-rank gradients use the kernels on this device, for such weights."""
     return check_kernels("low-rank gradients", partial(difference, dtypes=dtypes), device)
 
 
