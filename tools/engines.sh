@@ -34,7 +34,7 @@ install_horovod() {
     local wheels cuda
     cuda=$(cuda_toolkit)
     [[ $cuda || ! -e /dev/nvidiactl ]] ||
-        say "note: Horovod is built without NCCL, so it takes only CPU tensors (see docs/guides/horovod.md)"
+        say "note: Horovod is built without NCCL; docs/guides/horovod.md says what that build needs"
     wheels=$(horovod_wheels "$cuda") || return 1
     compgen -G "$wheels/*.whl" >/dev/null || build_horovod "$wheels" "$cuda" || return 1
     pip_install cffi cloudpickle packaging psutil pyyaml &&

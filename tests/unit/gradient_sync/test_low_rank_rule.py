@@ -210,6 +210,23 @@ def test_what_the_ranks_share_depends_on_no_order_or_precision_of_a_product() ->
     assert all(map(torch.equal, first, second, strict=True))
 
 
+def test_the_bases_of_a_matrix_do_not_depend_on_the_ranks_of_the_others() -> None:
+    shapes, ranks = [(70, 40), (64, 64), (33, 90), (50, 50)], [3, 0, 24, 3]
+    sides = Sides(shapes, CPU)
+    together = Bases(sides)
+    factors = torch.randn(max(ranks), sides.length, generator=torch.Generator().manual_seed(0)) ** 3
+    together.follow(factors, ranks)
+    for number, rank in enumerate(ranks):
+        own = Sides([shapes[number]], CPU)
+        places = slice(first := sides.rows(number).start, first + own.length)
+        alone = Bases(own)
+        alone.follow(factors[:rank, places].contiguous())
+        assert torch.equal(together.scales[places], alone.scales)
+        assert torch.equal(together.vectors[:rank, places], alone.vectors)
+        assert torch.equal(together.projectors[:rank, places], alone.projectors)
+        assert not together.vectors[rank:, places].any()
+
+
 def rank_for(
     step: float,
     shape: tuple[int, int] = (1024, 1024),
