@@ -1,7 +1,9 @@
 """The loss at which each method ends the training of `text.py`, on simulated workers."""
 
 from collections.abc import Callable, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from multiprocessing import get_context
 from typing import Any, NamedTuple
 
 import torch
@@ -61,7 +63,9 @@ def train(run: Run, device: torch.device) -> Findings:
 
 
 def measure_all(device: torch.device) -> Findings:
-    return {"runs": [train(run, device) for run in RUNS]}
+    """Make the runs. Several share a GPU, because one of them cannot launch enough to fill it."""
+    with ProcessPoolExecutor(4 if device.type == "cuda" else 1, get_context("spawn")) as pool:
+        return {"runs": list(pool.map(partial(train, device=device), RUNS))}
 
 
 def table(found: Findings) -> str:

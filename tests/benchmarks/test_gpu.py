@@ -8,8 +8,9 @@ from pathlib import Path
 import pytest
 import torch
 
+from benchmarks import network
 from benchmarks.gpu import __main__ as gpu
-from benchmarks.gpu import hidden
+from benchmarks.gpu import hidden, links, losses, models, stacked, text
 from benchmarks.gpu.paced import Paced, batch_for
 from benchmarks.train.launch import choose_gpu
 from tests.benchmarks.marks import long
@@ -96,6 +97,59 @@ def test_the_table_gives_the_hidden_share_of_a_round() -> None:
         "| b | plain | 100.0 ms | 5.00 |  | 1.00 | 1.01 | 2.00 | 1.00 | too short | 1.20 |",
         "| c | failed |" + 11 * "  |",
     ]
+
+
+def test_the_timed_models_have_their_usual_sizes() -> None:
+    with torch.device("meta"):
+        made = [task.model() for task in models.TASKS.values()] + [text.SIZES["cuda"].model(0)]
+    millions = [round(sum(p.numel() for p in each.parameters()) / 1e6, 1) for each in made]
+    assert millions == [25.6, 86.6, 124.5, 1315.8, 25.7]
+
+
+def test_a_stacked_worker_has_the_gradient_of_its_part_of_the_batch() -> None:
+    size = text.SIZES["cpu"]
+    alone, together = size.model(0), size.model(0)
+    stacked.stack(together, 2)
+    batch = torch.randint(256, (4, size.context + 1))
+    text.loss_on(alone, batch[2:]).backward()
+    (2 * text.loss_on(together, batch)).backward()
+    for own, of_both in zip(alone.parameters(), together.parameters(), strict=True):
+        torch.testing.assert_close(of_both.grad[1], own.grad)
+
+
+def test_sparse_loco_sends_the_largest_moves_and_pays_for_their_places() -> None:
+    weights = torch.zeros(2, 64, 64)
+    workers = stacked.SparseLoCo([weights], period=2, density=1 / 4096, rate=0.5)
+    weights[0, 1, 2], weights[0, 3, 4], weights[1, 5, 6] = 4.0, 1.0, -2.0
+    workers.after_step(steps_left=1)
+    assert workers.bytes_sent == 0
+    workers.after_step(steps_left=0)
+    assert weights[:, [1, 3, 5], [2, 4, 6]].tolist() == [[2.0, 0.0, -1.0]] * 2
+    assert workers.bytes_sent == (12 + 2) / 8
+
+
+@long
+def test_a_study_adds_its_table_to_the_stored_results(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = f"--json={tmp_path / 'gpu.json'}"
+    for name in "steps", "losses":
+        assert gpu.main(["--device=cpu", file, "--checks", name]) == 0
+    capsys.readouterr()
+    assert gpu.main([file, "--tables"]) == 0
+    shown = capsys.readouterr().out
+    assert "| GPT-2 | `low_rank_gradients(share=1/4)` |" in shown
+    assert "| `low_rank_gradients()` | 8 |" in shown
+
+
+@long
+def test_simulated_workers_end_at_the_loss_of_the_unedited_job() -> None:
+    if obstacle := network.obstacle():
+        pytest.skip(obstacle)
+    job = links.run(links.Job("low_rank_gradients", 100), "cpu")
+    simulated = losses.train(losses.Run("`low_rank_gradients()`", 2), torch.device("cpu"))
+    assert job["loss"] == pytest.approx(simulated["loss"], abs=0.01)
+    assert "| 100 Mbit/s | `low_rank_gradients` |" in links.table({"jobs": [job]})
 
 
 def test_a_paced_model_has_a_gradient_for_each_tensor() -> None:
