@@ -75,7 +75,7 @@ def table(found: Findings) -> str:
 
 
 def _behind_a_link(mbits: int, line: list[str]) -> None:
-    if obstacle := loopback.enter(sys.orig_argv):
+    if obstacle := loopback.enter([sys.executable, "-m", __spec__.name, str(mbits), *line]):
         sys.exit(f"there is no slow link, because {obstacle}")
     if mbits:
         loopback.limit(mbits * 1e6 / 8)

@@ -14,6 +14,7 @@ from benchmarks.gpu import hidden, links, losses, models, stacked, text
 from benchmarks.gpu.paced import Paced, batch_for
 from benchmarks.train.launch import choose_gpu
 from tests.benchmarks.marks import long
+from tests.support.preload import FRESH
 
 
 def test_the_recommended_method_is_checked_without_a_gpu_through_the_same_code(
@@ -143,9 +144,13 @@ def test_a_study_adds_its_table_to_the_stored_results(
 
 
 @long
-def test_simulated_workers_end_at_the_loss_of_the_unedited_job() -> None:
+def test_simulated_workers_end_at_the_loss_of_the_unedited_job(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     if obstacle := network.obstacle():
         pytest.skip(obstacle)
+    for name, value in FRESH.items():  # the job starts itself anew in a network of its own
+        monkeypatch.setenv(name, value)
     job = links.run(links.Job("low_rank_gradients", 100), "cpu")
     simulated = losses.train(losses.Run("`low_rank_gradients()`", 2), torch.device("cpu"))
     assert job["loss"] == pytest.approx(simulated["loss"], abs=0.01)
