@@ -28,6 +28,7 @@ nav:
       - Clusters, Slurm and mpirun: clusters.md
       - Nodes on different sites: sites.md
       - Large models and GPUs: large-models.md
+      - What a method costs on a GPU: gpu.md
       - Spot machines: spot.md
       - Elastic jobs and stragglers: elastic.md
       - Watch a run: watching.md

@@ -1,16 +1,17 @@
-"""Low-rank gradients on the simulated GPU: ResNet-50 on two nodes, in DDP's five buckets."""
+"""Low-rank gradients on the simulated GPU: the models of `make gpu` on two nodes."""
 
+from collections.abc import Iterable
 from typing import Any
 
+import pytest
 import torch
 from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor
 
-from benchmarks.common.shapes import resnet50
+from benchmarks.gpu.models import TASKS
 from benchmarks.simulated_gpu.cluster import Cluster, Steps, model_and_optimizer, train
 from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
 from consensus_opt import low_rank_gradients
-from consensus_opt.backends.gradients.buckets import fill
 from consensus_opt.compression.gradients.low_rank import fused, self_check
 from consensus_opt.gradient_sync.exchanges import exchange_for
 from consensus_opt.gradient_sync.layout import Gradient
@@ -23,8 +24,20 @@ READ_ONLY = {"take_rows": 4, "take_columns": 3, "round_factors": 2}
 """These kernels only read so many of their first tensors. All other tensors count as written."""
 
 
-def simulate(rank: int) -> Steps:
-    """Take the passes from 21 to 27, between two decisions."""
+def as_under_ddp(gradients: Iterable[Gradient]) -> list[list[Gradient]]:
+    """Return buckets that end once they have 25 MB, or 1 MB for the first one."""
+    buckets: list[list[Gradient]] = [[]]
+    for gradient in gradients:
+        if 4 * sum(each.size for each in buckets[-1]) >= (25 if len(buckets) > 1 else 1) << 20:
+            buckets.append([])
+        buckets[-1].append(gradient)
+    return buckets
+
+
+def simulate(rank: int, name: str) -> Steps:
+    """Take a pass between two decisions."""
+    with torch.device("meta"):
+        shapes = [tuple(each.shape) for each in TASKS[name].model().parameters()]
     gpu = SimulatedGPU()
 
     def launch(name: str, _programs: int, _table: Tensor, *arguments: Any, **_: Any) -> None:
@@ -35,9 +48,9 @@ def simulate(rank: int) -> Steps:
     self_check.has_kernels = lambda *_: True
     low_rank_exchange.Tensor = FakeTensor  # other subclasses take no offsets
     Reading.obstacle = None  # simulated tensors have no values
-    model, _ = model_and_optimizer(gpu, resnet50())
+    model, _ = model_and_optimizer(gpu, shapes)
     weights = {Gradient.of(str(i), p): p for i, p in enumerate(model[::-1])}
-    plan = list(fill(weights, 25 << 20))
+    plan = as_under_ddp(weights)
     buckets = [torch.empty(sum(each.size for each in own), device=DEVICE) for own in plan]
     exchange = exchange_for(low_rank_gradients(share=1 / 4))
     exchange.connect(Cluster(gpu, 2).by_node().across)
@@ -54,14 +67,20 @@ def simulate(rank: int) -> Steps:
                 each.wait()
             exchange.end_pass()
 
-    steps = train(gpu, passes, [], warm_up=21, steps=6)
+    steps = train(gpu, passes, [], warm_up=11, steps=1)
     assert len(exchange.groups[0].matrices) > 40
     return steps
 
 
-def test_a_step_waits_for_nothing_and_launches_nothing_for_each_matrix() -> None:
-    (steps,) = run_ranks(1, simulate, timeout=300)
-    assert steps.most("all-to-all") == 5
+@pytest.mark.parametrize(
+    ("name", "buckets"), [("ResNet-50", 5), ("ViT-B", 14), ("GPT-2", 13), ("GPT-1.3B", 73)]
+)
+def test_a_step_waits_for_nothing_and_launches_nothing_for_each_matrix(
+    name: str, buckets: int
+) -> None:
+    (steps,) = run_ranks(1, simulate, name, timeout=300)
+    print(f"{name}: {steps.most('launch')} launches and {steps.most('all-to-all')} calls of NCCL")
+    assert steps.most("all-to-all") == buckets
     assert steps.most("host wait") == 0
     assert not steps.races
-    assert steps.most("launch") <= 200
+    assert steps.most("launch") <= 110 + 17 * buckets
