@@ -1,1 +1,0 @@
-"""Applications that others wrote, unedited under `consensus-opt run --method`."""
