@@ -16,7 +16,11 @@ RUNS = store.read(ROOT / "benchmarks" / "results" / "sync_batch_norm.json")
 
 
 def test_each_node_is_normalized_by_itself_and_the_running_statistics_are_their_mean() -> None:
-    x, layer, nodes = torch.randn(12, 5, 2, 2), NodeNorm(5, 3), [nn.BatchNorm2d(5) for _ in range(3)]
+    x, layer, nodes = (
+        torch.randn(12, 5, 2, 2),
+        NodeNorm(5, 3),
+        [nn.BatchNorm2d(5) for _ in range(3)],
+    )
     output = layer(x)
     for m, node in enumerate(nodes):
         torch.testing.assert_close(output[m::3], node(x[m::3]))
