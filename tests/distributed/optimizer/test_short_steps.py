@@ -196,6 +196,7 @@ def in_join_it_warns_and_changes_after_the_block(rank: int) -> None:
     assert "clips its own gradients" in text
     assert "optimizer.join()" in text
     assert optimizer.method == STREAMING
+    optimizer.param_groups[0]["lr"] = 0.1  # the schedule has ended at another step on rank 3
     train(CLIPPED._replace(steps=2), model, optimizer)
     assert optimizer.method == low_rank_gradients()
 
