@@ -19,6 +19,7 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt.backends.buffer_writes import BufferWrites
@@ -44,7 +45,8 @@ def broadcast_when_needed(ddp: DDP) -> None:
 @cache
 def _patch() -> None:
     require("torch", DDP, "_sync_module_buffers")
-    wrap(DDP, "_sync_module_buffers", torch.compiler.disable(_synchronize))
+    around = torch.compiler.disable(_synchronize)  # type: ignore[no-untyped-call]
+    wrap(DDP, "_sync_module_buffers", around)
 
 
 def _synchronize(original: Callable[..., None], ddp: DDP, *args: Any, **kwargs: Any) -> None:
@@ -61,7 +63,7 @@ def _synchronize(original: Callable[..., None], ddp: DDP, *args: Any, **kwargs: 
         broadcasts = _SERVED[ddp] = _Broadcasts(channel)
     if broadcasts.is_due(ddp):
         # torch may undo the broadcast's change of the versions later, so do it before noting them.
-        with torch.autograd._unsafe_preserve_version_counter(tuple(ddp.modules_buffers)):
+        with _unsafe_preserve_version_counter(tuple(ddp.modules_buffers)):
             original(ddp, *args, **kwargs)
         broadcasts.writes.reset(ddp)
 

@@ -105,7 +105,8 @@ class SyncedLayers:
             work, flat, buffers = self._mean
             self._mean = None
             work.wait()
-            means = flat.div_(ddp.process_group.size()).split([len(each) for each in buffers])
+            flat.div_(ddp.process_group.size())
+            means = torch.split(flat, [len(each) for each in buffers])
             torch._foreach_copy_(buffers, list(means))
         if not self._layers or len(self._ends) == PASSES or is_capturing(ddp.device):
             return ""
@@ -158,7 +159,7 @@ class SyncedLayers:
 
 @cache
 def _patch() -> None:
-    in_training = torch.compiler.disable(_forward_in_training)
+    in_training = torch.compiler.disable(_forward_in_training)  # type: ignore[no-untyped-call]
 
     def forward(original: Callable[..., Tensor], layer: SyncBatchNorm, input: Tensor) -> Any:
         return in_training(original, layer, input) if layer.training else original(layer, input)

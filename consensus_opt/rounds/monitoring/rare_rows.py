@@ -54,15 +54,17 @@ class RareRows:
         first, second = self._samples.pop(0, None), self._samples.pop(1, None)
         if first is None or second is None or first.rows != second.rows:
             return False
-        before, now = (each.norms().split(each.rows) for each in (first, second))
+        before, now = (torch.split(each.norms(), each.rows) for each in (first, second))
         tables = zip(before, now, second.shares, strict=True)
         return sum(share for *norms, share in tables if _is_rare(*norms)) >= _OF_MODEL
 
 
 def _row_norms(gradient: Tensor) -> Tensor:
     stride = -(-len(gradient) // _MAX_ROWS)
+    norms: Tensor
     if not gradient.is_sparse:
-        return torch.linalg.vector_norm(gradient[::stride], dim=1)
+        norms = torch.linalg.vector_norm(gradient[::stride], dim=1)
+        return norms
     rows = gradient._indices()[0]
     entries = gradient._values().reshape(len(rows), gradient.shape[1] ** gradient.dense_dim())
     norms = torch.linalg.vector_norm(entries, dim=1)
