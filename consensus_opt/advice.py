@@ -9,9 +9,8 @@ UNDER_PREFIX = threading.Event()
 """It is set by ``consensus-opt run``, and cleared if the script has its own method."""
 DIVERGING_RANKS = (
     "With local steps the workers differ, so ranks that branch on their own gradients (to skip "
-    "step() above a threshold) or on their own validation result (under gossip, or of a moving "
-    "average) can wait for each other. Turn that off with the application's flags, or leave "
-    "--method out"
+    "step() above a threshold) or on their own validation result can wait for each other. Turn "
+    "that off with the application's flags, or write --method auto"
 )
 
 

@@ -46,7 +46,6 @@ from consensus_opt.compression.parameters import fused, self_check
 from consensus_opt.compression.parameters.blocks import ADDRESSABLE
 from consensus_opt.compression.parameters.signs import BLOCK
 from consensus_opt.gradient_sync import stages, steps
-from consensus_opt.prefix.guarantees import channel
 from consensus_opt.rounds import link_timer
 from consensus_opt.rounds.agreement import check
 from consensus_opt.transports import pipeline
@@ -154,7 +153,6 @@ class SimulatedGPU:
         executor = SimpleNamespace(submit=self._submit, shutdown=lambda wait: None)
         vars(pipeline)["ThreadPoolExecutor"] = lambda _: executor
         vars(stages)["ThreadPoolExecutor"] = self._one_thread
-        vars(channel)["ThreadPoolExecutor"] = self._one_thread
         vars(check)["time"] = SimpleNamespace(sleep=self.pause)
         vars(link_timer)["perf_counter"] = vars(time)["perf_counter"] = lambda: self.host.time
 

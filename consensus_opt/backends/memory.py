@@ -1,13 +1,10 @@
-"""The memory that a node has, and that a rank has left for a method and for the common model."""
+"""The memory that a node has."""
 
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 import psutil
-import torch
-
-from consensus_opt.backends import launcher
 
 _CGROUPS = (
     (Path("/sys/fs/cgroup/memory.max"), "anon"),
@@ -34,12 +31,3 @@ def main_memory() -> MainMemory:
             words = file.with_name("memory.stat").read_text().split()
             free = min(free, limit - int(words[words.index(in_use) + 1]))
     return MainMemory(total, free)
-
-
-def free_bytes(device: torch.device) -> float:
-    """Return what a device has free at its peak so far; a node's ranks share the CPU's memory."""
-    if device.type == "cuda":
-        free, _ = torch.cuda.mem_get_info(device)
-        cached = torch.cuda.memory_reserved(device) - torch.cuda.max_memory_allocated(device)
-        return free + cached
-    return main_memory().free / (launcher.local_size() or 1)

@@ -185,7 +185,7 @@ class PrefixedJob:
         self.losses.follow(optimizer)
         start_watchdog = partial(self._process._start_watchdog, find_store or self.announce_rank)
         weights = weights or Weights(optimizer.models)
-        supervisor = Supervisor(self, optimizer, weights, start_watchdog)
+        supervisor = Supervisor(self, self._optimizers, optimizer, weights, start_watchdog)
         self.supervisors[optimizer] = ref(supervisor)
         self.training.follow(supervisor)
 

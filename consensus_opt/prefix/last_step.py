@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import torch
-from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt.errors import TIMEOUT
@@ -23,6 +22,7 @@ from consensus_opt.prefix.local_steps.supervisor import (
     has_common_model,
     steps_between_means,
 )
+from consensus_opt.prefix.local_steps.weights import unnoticed_by_autograd
 from consensus_opt.prefix.notices import explain_long_wait, say_on_rank_0
 from consensus_opt.prefix.parameter_keys import by_parameter
 
@@ -264,18 +264,13 @@ class Training:
 
 
 def _average(optimizer: ConsensusOptimizer, kept: KeptWorkers | None) -> None:
-    """Set all workers to their mean; collective.
-
-    The backward pass for another optimizer may be still to come. Autograd would refuse it if it saw
-    that BatchNorm's statistics have changed, although it does not use them.
-    """
+    """Set all workers to their mean; collective."""
     workers = optimizer.workers
     workers.keeper.drain()
     if kept is not None:
         with workers.own_weights():
             kept.save(optimizer)
-    buffers = (each for model in optimizer.models for each in model.buffers())
-    with _unsafe_preserve_version_counter(tuple(b for b in buffers if not b.is_inference())):
+    with unnoticed_by_autograd(optimizer.models):
         ConsensusOptimizer.synchronize(optimizer)  # Horovod's subclass uses that name for gradients
     # timm's Lookahead would pull each worker back toward its own slow weights.
     for parameter, state in workers.engine.state.items():

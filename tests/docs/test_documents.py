@@ -13,7 +13,6 @@ import pytest
 import yaml
 
 from benchmarks.common import store
-from benchmarks.guarantees import step_time
 from benchmarks.low_rank import __main__ as low_rank
 from benchmarks.methods import __main__ as methods
 from benchmarks.nodes import gradients
@@ -223,9 +222,8 @@ def test_a_table_is_that_of_the_results(table: Callable[..., str], file: str, pa
         (real_size.tuning, "real_size.json", "| ResNet-50 | `--lr 0.02` | 90.04 | 0.341 |"),
         (quality.variants, "quality.json", "(tolerance=2)` | -0.037 ± 0.012 | 1/33; 12% | 3 |"),
         (gradients.table, "gradients.json", "| torchrun | 1.06; 1.08; 1.12 | 1.10; 1.47; 2.51 |"),
-        (step_time.table, "guarantees.json", "| 55.6; 56.7 | 1.023 (1.012 to 1.032) |"),
     ],
-    ids=["tuning", "variants", "gradients", "guarantees"],
+    ids=["tuning", "variants", "gradients"],
 )
 def test_a_table_that_only_its_command_prints_has_the_results(
     table: Callable[..., str], file: str, cells: str

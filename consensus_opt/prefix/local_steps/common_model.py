@@ -188,6 +188,7 @@ class CommonModel:
         torch._foreach_sub_(own, common)
         for each in copies:
             if each.pruned is not None:
+                each.pruned &= each.place == 0  # the script may have given some a value again
                 each.own.masked_fill_(each.pruned, 0)
         torch._foreach_copy_(common, places)
         torch._foreach_copy_(places, own)

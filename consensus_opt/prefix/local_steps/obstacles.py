@@ -39,6 +39,8 @@ _CHANGES = 2
 """One change of a parameter may be a load; so many show that it is trained."""
 _SAMPLED_VALUES = 1024
 """The ranks compare so many values of each weight."""
+_ROUNDINGS = 4
+"""A change of up to so many units in the last place is no write."""
 
 
 def refusal(workers: Workers, reason: str) -> ValueError:
@@ -58,14 +60,31 @@ def workers_differ(workers: Workers) -> bool:
             return bool(differing(tensors, workers.context.transport.levels(), workers.shards))
 
 
-def start_checksum(weights: Iterable[Tensor]) -> Callable[[], int]:
-    """Start to copy some values of each weight to the host; return what gives their checksum."""
-    rows = [storage_of(each).reshape(-1) for each in weights]
-    samples = [row[:: 1 + len(row) // _SAMPLED_VALUES] for row in rows if len(row)]
-    if not samples:
-        return int
-    values = start_copy_to_host(torch.cat([each.to(samples[0].device) for each in samples]))
-    return lambda: int(checksum(values())) % (1 << 52)  # it has to fit into a header
+class WeightSample:
+    """Some values of each weight, to which the script's later writes are compared."""
+
+    def __init__(self, weights: Iterable[Tensor]) -> None:
+        self._weights = [each for each in weights if local(each).numel()]
+        self._before = self._read()
+
+    def _read(self) -> Tensor:
+        rows = (storage_of(each).reshape(-1) for each in self._weights)
+        parts = [row[:: 1 + len(row) // _SAMPLED_VALUES] for row in rows] or [torch.zeros(1)]
+        return torch.cat([each.to(parts[0].device) for each in parts])
+
+    def start_checksum(self) -> Callable[[], int]:
+        """Start to copy the present values to the host; return what gives their checksum.
+
+        It ignores the rounding error of a write that the script has taken back, as SAM does.
+        """
+        values = self._read()
+        if values.shape == self._before.shape:
+            before = self._before.to(values)
+            precision = max((torch.finfo(each.dtype).eps for each in self._weights), default=0)
+            rounding = _ROUNDINGS * precision * (before.abs() + before.abs().mean())
+            values = torch.where((values - before).abs() <= rounding, before, values)
+        on_host = start_copy_to_host(values)
+        return lambda: int(checksum(on_host())) % (1 << 52)  # it has to fit into a header
 
 
 class UpdateWatch:

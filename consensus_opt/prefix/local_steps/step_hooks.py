@@ -1,31 +1,32 @@
 """Runs a script's hooks for the end of a step after ours, where they get the common model."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 import torch
 
+type Calls = list[Callable[[], Any]]
 
-class LateHooks:
-    """The post hooks that a script has given to some optimizers."""
 
-    def __init__(self) -> None:
-        self._due: list[Callable[[], Any]] = []
+@contextmanager
+def postponed_hooks(optimizer: Any, due: Calls) -> Iterator[None]:
+    """Return a block in which the script's post hooks only add their calls to a list."""
+    hooks = vars(optimizer).get("_optimizer_step_post_hooks", {})
+    of_script = {key: hook for key, hook in hooks.items() if not _is_ours(hook)}
+    hooks.update({key: partial(_queue, due, hook) for key, hook in of_script.items()})
+    try:
+        yield
+    finally:
+        hooks.update({key: hook for key, hook in of_script.items() if key in hooks})
 
-    def postpone(self, optimizer: Any) -> None:
-        """Let each such hook only queue its call from now on."""
-        self._due.clear()  # a step may have raised
-        hooks = vars(optimizer).get("_optimizer_step_post_hooks", {})
-        for key, hook in hooks.items():
-            home = getattr(getattr(hook, "func", hook), "__module__", None) or ""
-            if not home.startswith("consensus_opt."):
-                hooks[key] = partial(self._queue, hook)
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _queue(self, hook: Callable[..., Any], *arguments: Any) -> None:
-        self._due.append(partial(hook, *arguments))
+def _is_ours(hook: Callable[..., Any]) -> bool:
+    home = getattr(getattr(hook, "func", hook), "__module__", None) or ""
+    return home.startswith("consensus_opt.")
 
-    def run(self) -> None:
-        while self._due:
-            self._due.pop(0)()
+
+@torch.compiler.disable  # type: ignore[untyped-decorator]
+def _queue(due: Calls, hook: Callable[..., Any], *arguments: Any) -> None:
+    due.append(partial(hook, *arguments))

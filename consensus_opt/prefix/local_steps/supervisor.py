@@ -4,7 +4,6 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
-from itertools import count
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
@@ -19,8 +18,8 @@ from consensus_opt.optimizer.views import Workers
 from consensus_opt.patching import WeakHook, wrap
 from consensus_opt.prefix.local_steps import obstacles
 from consensus_opt.prefix.local_steps.common_model import CommonModel
-from consensus_opt.prefix.local_steps.step_hooks import LateHooks
-from consensus_opt.prefix.local_steps.weights import Weights, storage_of
+from consensus_opt.prefix.local_steps.step_hooks import Calls, postponed_hooks
+from consensus_opt.prefix.local_steps.weights import Weights, storage_of, unnoticed_by_autograd
 from consensus_opt.prefix.options import Options
 from consensus_opt.prefix.watchdog.collectives import ScriptCollectives
 from consensus_opt.rounds.latest_mean import computes_mean
@@ -30,8 +29,6 @@ _MISSED_PASSES = 3
 """After each of the first misses, modules further inside the model are watched too."""
 _IDLE_PASSES = 64
 """An optimizer that misses so many backward passes beyond its usual ones is no longer in use."""
-_NUMBERS = count()
-"""They identify the optimizers of a job."""
 
 SUPERVISORS: WeakKeyDictionary[Supervisor, None] = WeakKeyDictionary()
 """Those of this process, as a set that has the same order on all ranks."""
@@ -78,6 +75,7 @@ class Supervisor:
 
     Args:
         job: The job, which may fall back on identical workers.
+        number: It identifies the optimizer on all ranks.
         optimizer: The optimizer.
         weights: Its weights.
         on_start: Is called in the first local step; it may be collective.
@@ -86,11 +84,12 @@ class Supervisor:
     def __init__(
         self,
         job: Job,
+        number: int,
         optimizer: ConsensusOptimizer,
         weights: Weights,
         on_start: Callable[[], None],
     ) -> None:
-        self.number = next(_NUMBERS)
+        self.number = number
         self.optimizer = optimizer
         self.common_model = CommonModel(weights)
         self._job = job
@@ -99,12 +98,12 @@ class Supervisor:
         self._on_start = on_start
         self._tensors: list[Tensor] = []
         self._passes = Passes(self._training_pass)
-        self._late_hooks = LateHooks()
         self._update: obstacles.UpdateWatch | None = None
         self._undo = ExitStack()
         self._is_in_step = False
         self._is_exact = False  # whether the common model is the mean after the latest step
-        self._is_new = False  # whether no step has begun since the common model got new values
+        self._is_new = False  # whether the common model has got new values since the last sample
+        self._sample: obstacles.WeightSample | None = None
         self._checksum: Callable[[], int] | None = None
         self._backward_passes = 0  # since the last step
         self._usual_passes = 0
@@ -161,11 +160,11 @@ class Supervisor:
         if self._update is None:
             self._start()
         tensors = self._weights.tensors(self._workers.parameters())
-        if tensors is not self._tensors:
-            trained = self._workers.engine.weights() or tensors
-            self._passes.find(trained)
-        if tensors is not self._tensors or not self.common_model.is_kept:
-            self._tensors = tensors
+        are_others = list(map(id, tensors)) != list(map(id, self._tensors))
+        if are_others:
+            self._tensors = list(tensors)
+            self._passes.find(self._workers.engine.weights() or tensors)
+        if are_others or not self.common_model.is_kept:
             self.common_model.keep(tensors)
 
     @contextmanager
@@ -197,7 +196,12 @@ class Supervisor:
         if not is_needed or self.optimizer.mean_model.in_place is not None:
             return
         self._keep_weights()
-        with self._weights.writable(), self.own_weights(), self.optimizer.averaged():
+        with (
+            unnoticed_by_autograd(self.optimizer.models),
+            self._weights.writable(),
+            self.own_weights(),
+            self.optimizer.averaged(),
+        ):
             self.common_model.update(self._tensors, map(storage_of, self._tensors))
             self._workers.context.latest_mean.take()  # a delayed round has an older one
             means = [each.clone() for each in self._running_statistics()]
@@ -212,7 +216,7 @@ class Supervisor:
     def take_mean_anew(self) -> None:
         """Follow a load of each worker's own weights, or the end of ``hvd.join()``; collective."""
         self._is_exact = False
-        self._checksum = None
+        self._sample = self._checksum = None
         self._has_gradients = False
         self._check.reset()
         if self.optimizer.clock:
@@ -252,11 +256,15 @@ class Supervisor:
         expects_pass &= bool(workers.engine.weights()) or self._finds_gradients()
         if workers.has_rounds:
             self._prepare_local_step()
-        block = ExitStack()
-        block.enter_context(self.own_weights())
-        block.callback(setattr, self, "_is_in_step", False)
-        self._is_in_step = True
-        return partial(self._end_step, block, expects_pass)
+        due: Calls = []
+        with ExitStack() as block:
+            if not workers.engine.weights():  # DeepSpeed has yet to copy what a hook writes
+                for each in self.optimizer, self.optimizer.inner:
+                    block.enter_context(postponed_hooks(each, due))
+            block.enter_context(self.own_weights())
+            block.callback(setattr, self, "_is_in_step", False)
+            self._is_in_step = True
+            return partial(self._end_step, block.pop_all(), due, expects_pass)
 
     def _prepare_local_step(self) -> None:
         workers = self._workers
@@ -269,32 +277,39 @@ class Supervisor:
         self._update.begin_step()
         rule = workers.keeper.route.broadcasts_buffers()
         self.optimizer.mean_model.other_buffers = "local" if rule is False else "rank 0"
-        if not workers.engine.weights():  # DeepSpeed has yet to copy what a hook writes
-            for each in self.optimizer, self.optimizer.inner:
-                self._late_hooks.postpone(each)
 
     def _compare_common_model(self) -> None:
         """Give the headers a checksum of each new common model, as the script has left it."""
         if self._checksum is not None:
             self._check.model = self._checksum()
             self._checksum = None
-        if self._is_new:
-            self._is_new = False
+        if self._sample is not None:
+            self._checksum = self._sample.start_checksum()
+            self._sample = None
+
+    def _sample_new_model(self) -> None:
+        """Note a new common model before the script sees it, and what may be trained by hand."""
+        if self._is_new and self.common_model.is_kept:
             workers = self._workers
             others = workers.context.inventory.untrained().values()
             is_averaged = workers.keeper.route.averages_whole_model
             by_hand = [each for each in others if is_averaged and each.requires_grad]
-            self._checksum = obstacles.start_checksum([*self._tensors, *by_hand])
+            self._sample = obstacles.WeightSample([*self._tensors, *by_hand])
+        self._is_new = False
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _end_step(self, block: ExitStack, expects_pass: bool, is_complete: bool) -> None:
+    def _end_step(
+        self, block: ExitStack, due: Calls, expects_pass: bool, is_complete: bool
+    ) -> None:
         with block:
             self._is_exact = self._has_gradients = False
             if is_complete:
                 self._count_passes(expects_pass)
                 self._after_step()
         if is_complete:
-            self._late_hooks.run()
+            self._sample_new_model()
+            for call in due:
+                call()
 
     def _count_passes(self, expects_pass: bool) -> None:
         if self._backward_passes:
@@ -333,7 +348,7 @@ class Supervisor:
             return obstacles.COMMUNICATES
         if self._missed_passes >= _MISSED_PASSES:
             return obstacles.HIDES_PASS
-        if self.optimizer.mean_model.has_modes and self.optimizer.method.topology is None:
+        if self.optimizer.mean_model.has_modes:
             return obstacles.HAS_MODES
         return self._workers.keeper.route.obstacle()
 

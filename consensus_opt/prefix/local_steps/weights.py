@@ -5,6 +5,7 @@ from contextlib import AbstractContextManager, nullcontext
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.grad_mode import _unsafe_preserve_version_counter
 from torch.nn.utils import parametrize
 
 from consensus_opt.gradient_sync.storage import Storage
@@ -49,3 +50,13 @@ class Weights:
 def storage_of(tensor: Tensor) -> Tensor:
     """Return a rank's values of a tensor in memory order; autograd notices no write to them."""
     return in_memory_order(local(tensor).data)
+
+
+def unnoticed_by_autograd(models: Sequence[nn.Module]) -> AbstractContextManager[None]:
+    """Return a block that may write the buffers before the backward pass for another optimizer.
+
+    Autograd would refuse that pass if it saw that BatchNorm's statistics have changed, although it
+    does not use them.
+    """
+    buffers = (each for model in models for each in model.buffers())
+    return _unsafe_preserve_version_counter(tuple(b for b in buffers if not b.is_inference()))

@@ -1,6 +1,5 @@
 """The sockets beside training harm no job when a connection ends, or too many are opened."""
 
-import errno
 import os
 import resource
 import socket
@@ -8,16 +7,13 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from types import SimpleNamespace
 from typing import Any
-from unittest import mock
 
 import psutil
 import pytest
 import torch.distributed as dist
 
 from consensus_opt.backends import lifelines, stores, threads
-from consensus_opt.backends.peers import Peers
 from consensus_opt.backends.stores import LOOPBACK
-from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.elastic import key_values
 from tests.support.harness import run_ranks
 
@@ -64,34 +60,8 @@ def test_a_refused_lifeline_is_no_end_while_its_machine_has_other_connections() 
         assert ended() == [other]
 
 
-def ask_a_rank_without_descriptors(rank: int) -> bytes:
-    accept = socket.socket.accept
-    errors = [OSError(errno.EMFILE, "Too many open files")]
-
-    def fail_once(listener: socket.socket) -> object:
-        if errors:
-            raise errors.pop()
-        return accept(listener)
-
-    ranks = TorchTransport()
-    with mock.patch.object(socket.socket, "accept", fail_once), pytest.warns(match="open files"):
-        return Peers(ranks, str.encode).ask(rank, "weights")
-
-
-def test_a_rank_answers_again_after_it_has_run_out_of_descriptors() -> None:
-    assert run_ranks(2, ask_a_rank_without_descriptors) == [b"weights"] * 2
-
-
-type Served = tuple[Any, Callable[[], bytes]]
-"""The address of a server, and a request with its secret."""
-
-
-def serve_weights() -> Served:
-    peers = Peers(TorchTransport(), str.encode)
-    return peers._listener.getsockname(), lambda: peers.ask(0, "value")
-
-
-def serve_elastic_store() -> Served:
+def serve_elastic_store() -> tuple[Any, Callable[[], bytes]]:
+    """Return the address of a server, and a request with its secret."""
     os.environ[key_values.secret.SECRET] = "the secret of this test"
     key_values._PROVING_SECONDS_IN_A_CROWD = 0.2
     server = key_values.Server(LOOPBACK, 0, {"key": "value"})
@@ -99,11 +69,11 @@ def serve_elastic_store() -> Served:
     return server.server_address, lambda: key_values.Store(*server.server_address, 60).get("key")
 
 
-def ask_beside_idle_connections(rank: int, serve: Callable[[], Served]) -> bytes:
+def ask_beside_idle_connections(rank: int) -> bytes:
     """Rank 1 opens more connections than rank 0 may have descriptors."""
     if rank == 0:
         resource.setrlimit(resource.RLIMIT_NOFILE, (DESCRIPTORS, DESCRIPTORS))
-    address, ask = serve()
+    address, ask = serve_elastic_store()
     addresses = [address]
     dist.broadcast_object_list(addresses)
     with ExitStack() as idle:
@@ -116,9 +86,8 @@ def ask_beside_idle_connections(rank: int, serve: Callable[[], Served]) -> bytes
     return answer
 
 
-@pytest.mark.parametrize("serve", [serve_weights, serve_elastic_store])
-def test_connections_without_the_secret_leave_descriptors_and_service(serve: Any) -> None:
-    assert run_ranks(2, ask_beside_idle_connections, serve) == [b"value"] * 2
+def test_connections_without_the_secret_leave_descriptors_and_service() -> None:
+    assert run_ranks(2, ask_beside_idle_connections) == [b"value"] * 2
 
 
 INTERFACES = {

@@ -1,1 +1,0 @@
-"""What the guarantees of `consensus-opt run --method` cost."""
