@@ -50,7 +50,6 @@ from consensus_opt.rounds import link_timer
 from consensus_opt.rounds.agreement import check
 from consensus_opt.transports import pipeline
 
-MEMORY_BYTES = 80 << 30
 LAUNCH_SECONDS = 1e-5
 MEMORY_SPEED = 1.5e12
 HOST_COPY_SPEED = 12e9
@@ -93,7 +92,6 @@ class SimulatedGPU:
         has_kernels: What the self-check of the fused kernels is taken to have found.
         finds_races: Whether to search for them, which takes time.
         python_seconds: What the host computes when it joins a round's thread, beside launches.
-        free_bytes: The memory that it reports as free, whatever is allocated.
     """
 
     def __init__(self) -> None:
@@ -105,7 +103,6 @@ class SimulatedGPU:
         self.has_kernels = True
         self.finds_races = True
         self.python_seconds = 0.0
-        self.free_bytes = MEMORY_BYTES
         self.graph: Graph | None = None
         self.allocator = Allocator(self)
         self._queued = set[Stream]()
@@ -132,9 +129,6 @@ class SimulatedGPU:
             "set_device": self.set_device,
             "synchronize": lambda device=None: self.synchronize(),
             "get_device_capability": lambda device=None: (8, 0),
-            "mem_get_info": lambda device=None: (self.free_bytes, MEMORY_BYTES),
-            "memory_reserved": lambda device=None: 0,
-            "max_memory_allocated": lambda device=None: 0,
             "is_initialized": lambda: True,
             "is_current_stream_capturing": lambda: self.current_stream().graph is not None,
             "_get_device_index": lambda *_: self.host.device_index,

@@ -46,13 +46,24 @@ def train(model: nn.Module, optimizer: Any, rank: int, steps: int = 3) -> None:
 
 
 def weights(model: nn.Module) -> list[float]:
-    """Return what is in place, which after a step is the worker's own, unseen by the prefix."""
-    with torch._C.DisableTorchFunctionSubclass():
-        return nn.utils.parameters_to_vector(model.parameters()).tolist()
+    return nn.utils.parameters_to_vector(model.parameters()).tolist()
 
 
 def are_identical(model: nn.Module) -> bool:
     dist.all_gather_object(rows := [None, None], weights(model))
+    return rows[0] == rows[1]
+
+
+def own_weights(model: nn.Module) -> list[float]:
+    """Return the worker's own weights, for which no script can ask."""
+    from consensus_opt.prefix.local_steps import supervisor
+
+    with supervisor.own_weights():
+        return weights(model)
+
+
+def are_workers_identical(model: nn.Module) -> bool:
+    dist.all_gather_object(rows := [None, None], own_weights(model))
     return rows[0] == rows[1]
 
 
@@ -306,15 +317,13 @@ def deepspeed() -> None:
     engine = start("block", config=config | block)
     from consensus_opt.integrations.deepspeed import consensus_of  # the cases above need no import
 
-    assert not are_identical(engine)
-    own, exported = weights(engine), engine.module.state_dict()["0.bias"].tolist()
-    dist.all_gather_object(exports := [None, None], exported)
-    assert exports[0] == exports[1]
+    assert are_identical(engine)
+    assert not are_workers_identical(engine)
+    own = own_weights(engine)
     with consensus_of(engine).averaged():
         assert are_identical(engine)
-    loss = loss_of(engine, rank, 3)  # a training pass has the worker's weights again
-    assert weights(engine) == own
-    engine.backward(loss)
+    assert own_weights(engine) == own
+    engine.backward(loss_of(engine, rank, 3))
     engine.step()
 
     case("Accelerate", rank)
@@ -324,9 +333,7 @@ def deepspeed() -> None:
     with_trainer(FOLDER / "trainer", deepspeed=config)
     with_trainer(FOLDER / "trainer", "checkpoint-2", deepspeed=config)
     case("Trainer with a block", rank)
-    with_trainer(
-        FOLDER / "block", deepspeed=config | {"consensus": {"method": "controlled_streaming"}}
-    )
+    with_trainer(FOLDER / "block", deepspeed=config | {"consensus": {"method": "dppf"}})
 
     case("tensor parallelism", rank)  # last, because it applies to all later engines
     model = tp_model_init(network(), tp_size=2, dtype=torch.float32)

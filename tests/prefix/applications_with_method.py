@@ -4,16 +4,19 @@ import os
 import sys
 from typing import Any
 
+import pytest
 import torch
 from torch import nn
 
 from tests.prefix.applications import (
     FOLDER,
     are_identical,
+    are_workers_identical,
     case,
     connect,
     loss_of,
     network,
+    own_weights,
     train,
     weights,
     with_trainer,
@@ -35,7 +38,8 @@ def frameworks() -> None:
             return loss_of(self.network, self.global_rank, int(step))
 
         def on_train_epoch_end(self) -> None:
-            self.were_identical.append(are_identical(self))
+            assert are_identical(self)
+            self.were_identical.append(are_workers_identical(self))
 
         def configure_optimizers(self) -> Any:
             return torch.optim.AdamW(self.parameters())
@@ -51,21 +55,6 @@ def frameworks() -> None:
 
         def configure_optimizers(self) -> Any:
             return [torch.optim.AdamW(layer.parameters()) for layer in self.network[::2]]
-
-    class Skipping(Module):
-        """Its backward pass runs inside DDP's forward pass, and rank 1 has one bad batch."""
-
-        automatic_optimization = False
-        skipped = 0
-
-        def training_step(self, step: torch.Tensor) -> None:
-            is_bad = (self.global_rank, self.global_step, self.skipped) == (1, 2, 0)
-            self.zero_grad()
-            self.manual_backward(super().training_step(step) * (torch.nan if is_bad else 1))
-            if nn.utils.clip_grad_norm_(self.parameters(), 1.0).isfinite():
-                self.optimizers().step()
-            else:
-                self.skipped += 1
 
     def fit(module: Module, checkpoint: Any = None, **options: Any) -> None:
         quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
@@ -87,15 +76,12 @@ def frameworks() -> None:
         fit(Module(), FOLDER / "last.ckpt", max_epochs=4, accumulate_grad_batches=2)
         case("two optimizers", rank)
         fit(Manual(), max_steps=14)
-        case("a bad step", rank)
-        fit(skipping := Skipping(), max_epochs=2)
-        assert skipping.skipped == 1
 
     torch.multiprocessing.start_processes(forked_rank, nprocs=2, start_method="fork")
 
 
 def accelerate() -> None:
-    """It takes 7 steps. Rank 1 overflows in the second, and both ranks skip a later one."""
+    """It takes 7 steps. Rank 1 overflows in the second, and skips it alone."""
     from accelerate import Accelerator
 
     def forked_rank(rank: int) -> None:
@@ -107,7 +93,8 @@ def accelerate() -> None:
         model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
         skipped = []
         for batch in range(14):
-            assert are_identical(model) == (batch < 4)
+            assert are_identical(model)
+            assert are_workers_identical(model) == (batch < 4)
             overflows = (rank, batch) == (1, 3)
             with accelerator.accumulate(model):
                 accelerator.backward(loss_of(model, rank, batch) * (torch.inf if overflows else 1))
@@ -117,17 +104,11 @@ def accelerate() -> None:
                 skipped.append(batch)
             if batch == 5 and rank == 0:
                 accelerator.save_state(FOLDER / "state")
-        assert are_identical(model)
-        assert skipped == [9]
-        assert accelerator.scaler.get_scale() == 2**15
+        assert are_workers_identical(model)
+        assert skipped == [3] * rank
+        assert accelerator.scaler.get_scale() == 2 ** (16 - rank)
 
     torch.multiprocessing.start_processes(forked_rank, nprocs=2, start_method="fork")
-
-
-def in_place(model: nn.Module) -> list[torch.Tensor]:
-    """Return the weights that after a step are the worker's own, unseen by the prefix."""
-    with torch._C.DisableTorchFunctionSubclass():
-        return [each.detach().clone() for each in model.parameters()]
 
 
 def horovod() -> None:
@@ -149,7 +130,8 @@ def horovod() -> None:
         return model, optimizer
 
     def equal_tensors(model: nn.Module) -> set[bool]:
-        first, second = hvd.allgather_object([*in_place(model), model[1].running_mean])
+        own = torch.tensor(own_weights(model)), model[1].running_mean
+        first, second = hvd.allgather_object(own)
         return set(map(torch.equal, first, second, strict=True))
 
     hvd.init()
@@ -167,15 +149,57 @@ def horovod() -> None:
 
 
 def uneven_horovod() -> None:
-    """The ranks take turns in running out of data."""
+    """The ranks take turns in running out of data, and one has none at first."""
     import horovod.torch as hvd
+
+    from consensus_opt import controlled_streaming
+    from consensus_opt.integrations.horovod import DistributedOptimizer
+
+    hvd.init()
+    rank = hvd.rank()
+    model = network()
+    optimizer = hvd.DistributedOptimizer(torch.optim.AdamW(model.parameters()))
+    for steps in (0, 5), (23, 6), (6, 11):
+        train(model, optimizer, rank, steps=steps[rank])
+        assert hvd.join() == steps.index(max(steps))
+        mean = torch.tensor(hvd.allgather_object(own_weights(model))).mean(0)
+        assert hvd.allgather_object(weights(model)) == [weights(model)] * 2
+        torch.testing.assert_close(torch.tensor(weights(model)), mean)
+
+    shard = nn.Parameter(torch.full((4,), float(rank)))
+    shard.tensor_model_parallel = True
+    with pytest.raises(ValueError, match=r"marked tensor_model_parallel.*HorovodTransport"):
+        DistributedOptimizer(torch.optim.AdamW([shard]), method=controlled_streaming())
+    assert (shard == rank).all()
+
+
+def elastic_horovod() -> None:
+    """It takes 15 steps. All ranks fail once, and Horovod restores their last commit."""
+    import horovod.torch as hvd
+    from horovod.common.exceptions import HorovodInternalError
 
     hvd.init()
     model = network()
     optimizer = hvd.DistributedOptimizer(torch.optim.AdamW(model.parameters()))
-    for epoch in range(3):
-        train(model, optimizer, hvd.rank(), steps=6 + 5 * ((hvd.rank() + epoch) % 2))
-        assert hvd.join() == 1 - epoch % 2
+    hooked_steps = []
+    optimizer.register_step_post_hook(lambda *_: hooked_steps.append(state.step))
+    state = hvd.elastic.TorchState(model, optimizer, step=0)
+    failures = [7]
+
+    @hvd.elastic.run
+    def run(state: Any) -> None:
+        while state.step < 15:
+            if state.step in failures:
+                raise HorovodInternalError(failures.pop())
+            assert hvd.allgather_object(weights(model)) == [weights(model)] * 2
+            train(model, optimizer, hvd.rank(), steps=1)
+            state.step += 1
+            state.commit()
+            first, second = hvd.allgather_object(own_weights(model))
+            assert (first == second) == (state.step == 15)
+
+    run(state)
+    assert hooked_steps == list(range(15))
 
 
 def behind_firewall() -> None:

@@ -1,19 +1,15 @@
 """Applications as in ``applications.py``, for ``consensus-opt run --method 'auto(link=15)'``."""
 
 import copy
-import logging
 import os
 import sys
 from collections.abc import Callable
-from functools import partial
 from typing import Any
-from unittest import mock
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from consensus_opt.backends import memory
 from tests.prefix.applications import FOLDER, ZERO, case, connect, weights
 
 _CENTRES = 0.3 * torch.randn(10, 64, generator=torch.Generator().manual_seed(0))
@@ -58,123 +54,12 @@ def fit(
     rank: int,
     steps: range,
     gather: Callable[[Any], list[Any]] = gathered,
-) -> str:
-    """Train on data that are sorted from step 30 on; return "=" for each step of equal workers.
-
-    All ranks have to get the same results of evaluations, also right after a change.
-    """
-    marks = ""
+) -> None:
+    """Train on data that are sorted from step 12 on; the workers have to stay identical."""
     for number in steps:
-        model.train()
-        step(loss_of(model, rank, number, rank if number >= 30 else None))
-        marks += "=" if len(set(map(tuple, gather(weights(model))))) == 1 else "x"
-        if number % 5 == 4 or number >= 30:
-            inputs = _CENTRES.repeat(10 if number >= 30 else 1, 1)
-            model.eval()
-            with torch.no_grad():
-                assert len(set(gather(model(inputs).sum().item()))) == 1, number
-    return marks
-
-
-def _assert_phases(marks: str, identical_at_first: int) -> None:
-    """The workers differ from that step on, until soon after their data have become sorted."""
-    assert marks.startswith("=" * identical_at_first + "x" * 8), marks
-    assert marks.endswith("=" * 4), marks
-
-
-def _replay(model: nn.Module, optimizer: Any, loss: Tensor) -> None:
-    """Take a step whose gradients come without any hook, as from a CUDA graph."""
-    gradients = torch.autograd.grad(loss, list(model.parameters()))
-    for parameter, gradient in zip(model.parameters(), gradients, strict=True):
-        parameter.grad.copy_(gradient)
-    optimizer.step()
-
-
-def _ddp_rank(rank: int) -> None:
-    connect(rank)
-
-    def start() -> tuple[nn.Module, Any]:
-        ddp = nn.parallel.DistributedDataParallel(network())
-        return ddp, torch.optim.AdamW(ddp.parameters())
-
-    case("a whole job", rank)
-    model, optimizer = start()
-    marks = fit(model, stepping(optimizer), rank, range(20))
-    if rank == 0:
-        torch.save([model.state_dict(), optimizer.state_dict()], FOLDER / "saved.pt")
-    _assert_phases(marks + fit(model, stepping(optimizer), rank, range(20, 52)), 9)
-
-    case("a resume", rank)
-    model, optimizer = start()
-    for each, state in zip((model, optimizer), torch.load(FOLDER / "saved.pt"), strict=True):
-        each.load_state_dict(state)
-    _assert_phases(fit(model, stepping(optimizer), rank, range(20, 52)), 1)
-
-    case("LARC", rank)
-    model, _ = start()
-    larc = LARC(torch.optim.SGD(model.parameters(), 0.1))
-    assert set(fit(model, stepping(larc), rank, range(14))) == {"="}
-
-    case("a nameless trust ratio", rank)
-    model, _ = start()
-    scaled = Scaled(torch.optim.SGD(model.parameters(), 0.1, 0.9))
-    assert set(fit(model, stepping(scaled), rank, range(14))) == {"="}
-
-    case("SGD in a trainer", rank)
-    model, _ = start()
-    trainer = Holder(torch.optim.SGD(model.parameters(), 0.1, 0.9))
-    assert fit(model, stepping(trainer), rank, range(14)).endswith("x")
-
-    case("replays", rank)
-    model, optimizer = start()
-    fit(model, stepping(optimizer), rank, range(11))
-    replay = partial(_replay, model.module, optimizer)
-    assert fit(model.module, replay, rank, range(11, 55)).endswith("=" * 4)
-
-    case("little memory", rank)
-    model, optimizer = start()
-    size = sum(each.nbytes for each in model.parameters())
-    with mock.patch.object(memory, "free_bytes", return_value=1.5 * size):
-        assert fit(model, stepping(optimizer), rank, range(15)).endswith("x")
-
-    case("join", rank)
-    model, optimizer = start()
-    with model.join():
-        for number in range(8 + 6 * rank):
-            stepping(optimizer)(loss_of(model, rank, number))
-    assert len(set(map(tuple, gathered(weights(model))))) == 1
-
-
-class Holder:
-    """Like a script's trainer, it is no ``Optimizer``, and calls the step of the one inside it."""
-
-    def __init__(self, optimizer: Any) -> None:
-        self.optim = optimizer
-        self.zero_grad = optimizer.zero_grad
-
-    def step(self) -> None:
-        self.optim.step()
-
-
-class LARC(Holder):
-    """Its name tells what it is."""
-
-
-class Scaled(Holder):
-    """Only its updates tell that it is LARC."""
-
-    def __init__(self, optimizer: Any, eta: float = 0.02) -> None:
-        super().__init__(optimizer)
-        self.eta = eta
-
-    def step(self) -> None:
-        for each in self.optim.param_groups[0]["params"]:
-            each.grad *= self.eta * each.detach().norm() / each.grad.norm()
-        self.optim.step()
-
-
-def ddp() -> None:
-    torch.multiprocessing.start_processes(_ddp_rank, nprocs=2, start_method="fork")
+        step(loss_of(model, rank, number, rank if number >= 12 else None))
+        first, second = gather(weights(model))
+        assert first == second, number
 
 
 def horovod() -> None:
@@ -192,11 +77,9 @@ def horovod() -> None:
 
     case("a whole job", rank)
     model, optimizer = start()
-    marks = fit(model, stepping(optimizer), rank, range(20), hvd.allgather_object)
+    fit(model, stepping(optimizer), rank, range(16), hvd.allgather_object)
     if rank == 0:
         torch.save([model.state_dict(), optimizer.state_dict()], FOLDER / "saved.pt")
-    marks += fit(model, stepping(optimizer), rank, range(20, 52), hvd.allgather_object)
-    _assert_phases(marks, 9)
 
     case("a resume", rank)
     model, optimizer = start()
@@ -205,15 +88,15 @@ def horovod() -> None:
             each.load_state_dict(state)
     hvd.broadcast_parameters(model.state_dict(), 0)
     hvd.broadcast_optimizer_state(optimizer, 0)
-    _assert_phases(fit(model, stepping(optimizer), rank, range(20, 52), hvd.allgather_object), 0)
+    fit(model, stepping(optimizer), rank, range(16, 24), hvd.allgather_object)
 
     case("join", rank)
     model, optimizer = start()
-    for epoch in range(3):  # a rank lacks data when the first and the second decision are due
-        for number in range(6 + 8 * rank):
-            classes_of = rank if epoch == 2 or (epoch == 1 and number > 3) else None
-            stepping(optimizer)(loss_of(model, rank, 20 * epoch + number, classes_of))
-        hvd.join()
+    for _ in range(2):
+        for number in range(6 + 4 * rank):
+            stepping(optimizer)(loss_of(model, rank, number))
+        hvd.broadcast_parameters(model.state_dict(), hvd.join())
+    fit(model, stepping(optimizer), rank, range(2), hvd.allgather_object)
 
 
 def deepspeed() -> None:
@@ -235,18 +118,15 @@ def deepspeed() -> None:
     rank = dist.get_rank()
     case("a whole job", rank)
     engine, step = start(2)
-    marks = fit(engine, step, rank, range(20))
+    fit(engine, step, rank, range(16))
     engine.save_checkpoint(FOLDER)
     saved = copy.deepcopy(engine.module.state_dict())
-    _assert_phases(marks + fit(engine, step, rank, range(20, 52)), 9)
 
     case("a resume", rank)
     engine, step = start(2)
     engine.load_checkpoint(FOLDER)
     torch.testing.assert_close(engine.module.state_dict(), saved, rtol=0, atol=0)
-    for number in range(20, 52):
-        step(loss_of(engine, rank, number, rank if number >= 30 else None))
-    assert len(set(map(tuple, gathered(weights(engine))))) == 1
+    fit(engine, step, rank, range(16, 24))
 
     case("Accelerate's block", rank)
     _with_accelerate(rank)
@@ -267,7 +147,6 @@ def _with_accelerate(rank: int) -> None:
 
 
 def frameworks() -> None:
-    """Trainer and Lightning know their last step, which averages the workers."""
     import lightning
     from transformers import Trainer, TrainingArguments
 
@@ -288,12 +167,11 @@ def frameworks() -> None:
     def forked_rank(rank: int) -> None:
         os.environ["MASTER_PORT"] = "1"  # Accelerate and Lightning find the group, and use no port
         connect(rank)
-        logging.getLogger("consensus_opt").setLevel("DEBUG")  # it names the last step
         pairs = (pair for step in range(8) for pair in zip(*batch(0, step), strict=True))
         samples = [{"inputs": inputs, "labels": labels} for inputs, labels in pairs]
-        for name, resume in ("Trainer", None), ("Trainer resumes", str(FOLDER / "checkpoint-14")):
+        for name, resume in ("Trainer", None), ("Trainer resumes", str(FOLDER / "checkpoint-8")):
             case(name, rank)
-            settings = {"max_steps": 24, "save_steps": 14, "report_to": [], "disable_tqdm": True}
+            settings = {"max_steps": 12, "save_steps": 8, "report_to": [], "disable_tqdm": True}
             arguments = TrainingArguments(str(FOLDER), use_cpu=True, **settings)
             Trainer(model := Classifier(), arguments, train_dataset=samples).train(resume)
             assert len(set(map(tuple, gathered(weights(model))))) == 1
@@ -307,7 +185,7 @@ def frameworks() -> None:
         from consensus_opt.integrations.huggingface import ConsensusTrainer
         from consensus_opt.integrations.lightning import ConsensusStrategy
 
-        for name, resume in ("our Trainer", None), ("ours resumes", str(FOLDER / "checkpoint-14")):
+        for name, resume in ("our Trainer", None), ("ours resumes", str(FOLDER / "checkpoint-8")):
             case(name, rank)
             model = Classifier()
             ours = ConsensusTrainer(model, arguments, train_dataset=samples, method="auto(link=15)")

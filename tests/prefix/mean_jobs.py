@@ -22,12 +22,11 @@ from tests.differential.habits.worker import start
 from tests.support.engines import closing_groups
 from tests.support.launchers import report
 
-ALL_READ, FEW_READ, STEPS = 7, 14, 15
-LENGTH_OF_PUSH = 100
+ALL_READ, FEW_READ, STEPS = 7, 11, 12
 
 
 class Recorded(Network):
-    """Notes the weights and statistics with which its passes begin.
+    """Notes the weights with which its passes begin.
 
     Attributes:
         trained: Those of each training pass, which are the worker's own.
@@ -60,8 +59,7 @@ class Recorded(Network):
 
 
 def values_of(layer: nn.Module) -> list[Tensor]:
-    names = "weight", "bias", "running_mean", "running_var"
-    return [getattr(layer, name) for name in names if hasattr(layer, name)]
+    return [getattr(layer, name) for name in ("weight", "bias") if hasattr(layer, name)]
 
 
 def own_loop(engine: str, script: Script, rank: int) -> None:
@@ -92,10 +90,9 @@ def main(folder: str, cases: list[str]) -> None:
     for case in closing_groups(cases):
         engine, size, method = case.split(":")
         text = f"replica-size={size},method={method.encode().hex()}"
-        text += f",total-steps={LENGTH_OF_PUSH}" * method.startswith("dppf")
         job = job or patches.start(text)
         job.configure(Options.parse(text))
-        script = Script(method, int(size), has_batch_norm=True)
+        script = Script(method, int(size))
         if engine in frameworks.FRAMEWORKS:
             with mock.patch.multiple(frameworks, Network=Recorded, STEPS=16):
                 frameworks.FRAMEWORKS[engine](script, Path(folder, engine))

@@ -17,8 +17,8 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt.backends.ledger import Operation
 from consensus_opt.prefix import patches
-from consensus_opt.prefix.guarantees.collectives import ScriptCollectives
 from consensus_opt.prefix.watchdog import recorder, thread
+from consensus_opt.prefix.watchdog.collectives import ScriptCollectives
 from consensus_opt.prefix.watchdog.deadlocks import Standstill, find_deadlock
 from tests.prefix.test_local_steps import adam, network, options, train
 from tests.support.harness import run_ranks, run_ranks_loosely
@@ -27,7 +27,7 @@ from tests.support.launchers import launch_loosely
 POLL_SECONDS = 0.05
 LONG_ENOUGH = 30 * POLL_SECONDS
 """Four times as long as the watchdog needs to be sure."""
-ADVICE = "write consensus-opt run --method quantized_gradients"
+ADVICE = "write consensus-opt run --method auto"
 
 
 def start(launcher: str) -> tuple[Any, Any, Any]:
@@ -44,7 +44,7 @@ def start(launcher: str) -> tuple[Any, Any, Any]:
 
 def main(launcher: str, habit: str) -> None:
     thread.POLL_SECONDS = POLL_SECONDS
-    patches.start(options("controlled_streaming", 20))
+    patches.start(options("dppf(2)", 20))
     library, model, optimizer = start(launcher)
     rank = dist.get_rank() if library is dist else library.rank()
     for step in range(20):

@@ -13,7 +13,7 @@ from tests.elastic.test_come_and_go import check_states, wait_for
 from tests.elastic.training import SILENCE, join_group, until_told
 
 QUANTIZED = "replica-size=auto"
-STREAMING = f"{QUANTIZED},method={b'controlled_streaming'.hex()}"
+LOCAL = f"{QUANTIZED},method={b'local_sgd(4)'.hex()}"
 
 
 def unedited(node: Node, options: str, ranks: int) -> None:
@@ -30,7 +30,7 @@ def unedited(node: Node, options: str, ranks: int) -> None:
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-@pytest.mark.parametrize("options", [QUANTIZED, STREAMING], ids=["quantized", "streaming"])
+@pytest.mark.parametrize("options", [QUANTIZED, LOCAL], ids=["quantized", "local"])
 def test_an_unedited_script_is_refused(options: str, ranks: int) -> None:
     with Site() as site:
         site.start_store(1, SILENCE)

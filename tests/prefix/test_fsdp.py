@@ -21,7 +21,7 @@ from torch.distributed.checkpoint.state_dict import (
     set_optimizer_state_dict,
 )
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.testing import assert_close
 
@@ -30,6 +30,7 @@ from consensus_opt.integrations import fsdp
 from consensus_opt.patching import instances
 from consensus_opt.prefix import notices, patches
 from consensus_opt.prefix.hidden_optimizer import HiddenOptimizer
+from consensus_opt.prefix.local_steps.supervisor import own_weights
 from tests.prefix import RUN
 from tests.prefix.test_launchers import BIN, output_of
 from tests.support.harness import run_ranks
@@ -75,14 +76,17 @@ def sharded(model: Any = None, **options: Any) -> Any:
 
 
 def whole(model: nn.Module) -> Tensor:
-    """Return what is in place, which after a step is the worker's own, unseen by the prefix."""
-    with torch._C.DisableTorchFunctionSubclass():
-        return torch.cat([p.full_tensor().detach().flatten() for p in model.parameters()])
+    return torch.cat([p.full_tensor().detach().flatten() for p in model.parameters()])
+
+
+def own(model: nn.Module) -> Tensor:
+    with own_weights():
+        return whole(model)
 
 
 def of_all_ranks(model: nn.Module) -> list[Any]:
     rows = [None] * dist.get_world_size()
-    dist.all_gather_object(rows, whole(model))
+    dist.all_gather_object(rows, own(model))
     return rows
 
 
@@ -278,24 +282,28 @@ def with_local_steps(rank: int, folder: Path) -> None:
     start(2, f"local_sgd({PERIOD})")
     model = sharded(reshard_after_forward=2)
     optimizer = SGD(model.parameters())
-    train(model, optimizer, steps=range(3))
-    assert_close(whole(model), expected(2, steps=3)[rank // 2])
+    train(model, optimizer, steps=range(PERIOD + 1))
+    assert_close(own(model), expected(2, steps=PERIOD + 1)[rank // 2])
+    assert_close(mean := whole(model), expected(2, steps=PERIOD)[0])
+    nn.utils.vector_to_parameters(mean, (twin := network()).parameters())
+    with torch.no_grad():
+        assert_close(loss_of(model.eval(), 0, 0), loss_of(twin, 0, 0))
+    model.train().reshard()
     for form in FORMS:
         save(folder / form, model, optimizer, form)
-    of_worker_0 = of_all_ranks(model)[0]
-    train(model, optimizer, steps=range(3, STEPS))
+    train(model, optimizer, steps=range(PERIOD + 1, STEPS))
     assert_close(whole(model), expected(2)[0])
 
     for form in FORMS:
         model, optimizer = resumed(folder / form, form)
-        assert torch.equal(whole(model), of_worker_0), form
-        train(model, optimizer, steps=range(3, 4))
-        assert hidden(optimizer).clock == 4, form
+        assert torch.equal(whole(model), mean), form
+        train(model, optimizer, steps=range(PERIOD + 1, STEPS))
+        assert hidden(optimizer).clock == STEPS, form
         model, optimizer = resumed(folder / f"plain {form}", form, torch.optim.AdamW)
         train(model, optimizer, steps=range(2, 3))
         assert hidden(optimizer).clock == 3, form
     if rank == 0:
-        torch.save(of_worker_0, folder / "weights")
+        torch.save(mean, folder / "weights")
 
 
 def without_local_steps(rank: int, folder: Path) -> None:
@@ -328,9 +336,27 @@ def with_method(rank: int, method: str, folder: Path) -> None:
     assert are_identical(model)
 
 
-@pytest.mark.parametrize("method", ["controlled_streaming", "dppf(period=2)"])
-def test_a_resumed_job_averages_in_its_last_step(method: str, tmp_path: Path) -> None:
-    run_ranks(4, with_method, method, tmp_path)
+def test_a_resumed_job_averages_in_its_last_step(tmp_path: Path) -> None:
+    run_ranks(4, with_method, "dppf(period=2)", tmp_path)
+
+
+def with_offloading(rank: int) -> None:
+    start(1, "controlled_streaming")
+    with saying("controlled_streaming selects low_rank_gradients here"):
+        model = sharded()
+        train(model, SGD(model.parameters()), steps=range(3))
+    assert are_identical(model)
+    with saying("low-rank gradients cannot serve FSDP's offloading"):
+        model = sharded(offload_policy=CPUOffloadPolicy(pin_memory=False))
+    optimizer = torch.optim.AdamW(model.parameters())
+    train(model, optimizer, steps=range(STEPS - 1))
+    assert not are_identical(model)
+    train(model, optimizer, steps=range(STEPS - 1, STEPS))
+    assert are_identical(model)
+
+
+def test_streaming_takes_local_steps_only_with_offloading() -> None:
+    run_ranks(2, with_offloading)
 
 
 def with_moves(rank: int, method: str) -> None:

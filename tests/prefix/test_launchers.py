@@ -124,7 +124,7 @@ def test_deepspeed_takes_it_to_another_node(
         assert said[name].startswith(f"{START} (backend gloo) with quantized_gradients.")
     assert re.search(r"with dppf.* Step 30 averages the workers\.", said["block"])
     assert "worker 0's" not in said["block"]
-    assert re.search(r"with controlled_streaming.* Step 4 averages", said["Trainer with a block"])
+    assert re.search(r"with dppf.* Step 4 averages", said["Trainer with a block"])
     assert not names_the_package(tmp_path / "trainer" / "checkpoint-4" / "training_args.bin")
 
 

@@ -7,6 +7,7 @@ import json
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, redirect_stderr
+from functools import cache
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -27,6 +28,7 @@ from consensus_opt.advice import DIVERGING_RANKS
 from consensus_opt.backends import traffic
 from consensus_opt.cli import main
 from consensus_opt.prefix import notices, patches, script_calls
+from consensus_opt.prefix.local_steps import supervisor
 from consensus_opt.prefix.options import Options, read_method
 from tests.support.harness import run_ranks
 from tests.support.launchers import Checks, run_checks
@@ -35,7 +37,7 @@ from tests.support.shared_jobs import selected
 CHECKS = Checks()
 STEPS = 9
 """No round of a period of 2 falls into the last step."""
-METHODS = ["controlled_streaming", "dppf(2, lam=Linear(0.03))"]
+METHODS = ["dppf(2, lam=Linear(0.03))", "controlled_streaming(topology='ring')"]
 MODEL_BYTES = 4 * (16 * 64 + 64 + 2 * 64 + 64 * 16 + 16)
 
 
@@ -73,6 +75,15 @@ def state_of(model: nn.Module) -> Tensor:
     return torch.cat([each.flatten().float() for each in model.state_dict().values()])
 
 
+def read(model: nn.Module) -> Tensor:
+    return nn.utils.parameters_to_vector(model.parameters()).detach()
+
+
+def own_weights(model: nn.Module) -> Tensor:
+    with supervisor.own_weights():
+        return read(model)
+
+
 def of_ranks(values: Tensor) -> Tensor:
     rows = [torch.empty_like(values) for _ in range(dist.get_world_size())]
     dist.all_gather(rows, values.detach())
@@ -87,6 +98,7 @@ def assert_ended_in_mean(model: nn.Module) -> None:
     """The last gradients were the worker's own, and weights and buffers are the same anyway."""
     assert not are_equal(next(model.parameters()).grad)
     assert are_equal(state_of(model))
+    assert torch.equal(own_weights(model), read(model))
 
 
 def hidden(optimizer: Any) -> ConsensusOptimizer:
@@ -94,11 +106,16 @@ def hidden(optimizer: Any) -> ConsensusOptimizer:
     return hook.__self__
 
 
-def expected() -> Tensor:
-    """Return the result of the plainest script."""
+@cache
+def plainly_trained() -> DDP:
     ddp = DDP(network())
     train(ddp, adam(ddp))
-    return state_of(ddp)
+    return ddp
+
+
+def expected() -> Tensor:
+    """Return the result of the plainest script."""
+    return state_of(plainly_trained())
 
 
 @contextmanager
@@ -165,14 +182,14 @@ def rank_0_may_evaluate_and_save_alone(rank: int) -> None:
     optimizer = adam(ddp)
     for step in range(STEPS):
         train(ddp.train(), optimizer, steps=range(step, step + 1))
-        if rank == 0:
+        if rank == 0 and step < STEPS - 1:  # as under plain DDP, the others' next pass answers
             with torch.no_grad():
                 loss_of(ddp.eval(), 0)
             torch.save([ddp, optimizer, optimizer.state_dict()], file := io.BytesIO())
             assert b"consensus_opt" not in file.getvalue()
             twin = copy.deepcopy(ddp)
             assert (twin.require_backward_grad_sync, twin.broadcast_buffers) == (True, True)
-    assert torch.equal(state_of(ddp), expected())
+    assert torch.equal(read(ddp), read(plainly_trained()))
 
 
 def sent_by(call: Callable[..., object], *args: Any, **kwargs: Any) -> int:
@@ -205,7 +222,7 @@ def the_summary_counts_what_ddp_has_sent(rank: int) -> None:
 
 
 @CHECKS.add
-def the_scalers_of_all_ranks_skip_alike(rank: int) -> None:
+def each_worker_skips_its_own_overflows_and_misses_no_round(rank: int) -> None:
     """The first overflow reaches all ranks through DDP. The last falls into the last step."""
     for is_fused in False, True:
         ddp = DDP(network())
@@ -220,8 +237,8 @@ def the_scalers_of_all_ranks_skip_alike(rank: int) -> None:
             scaler.step(optimizer)
             scaler.update()
         state = optimizer.state[ddp.module[0].weight]
-        assert state["step"] == STEPS - 2
-        assert scaler.get_scale() == 1024 / 4
+        assert state["step"] == STEPS - (3 if rank else 1)
+        assert scaler.get_scale() == 1024 / (8 if rank else 2)
         assert state["exp_avg"].abs().max() < 0.1
         assert_ended_in_mean(ddp)
 
@@ -357,13 +374,11 @@ def adam_tells_the_step_of_a_checkpoint_without_a_clock(rank: int) -> None:
 
 
 @CHECKS.add
-def a_job_that_ends_early_has_its_mean_and_a_late_one_says_so(rank: int) -> None:
+def a_job_that_goes_on_after_its_last_step_says_so(rank: int) -> None:
     ddp = DDP(network())
     optimizer = adam(ddp)
-    train(ddp, optimizer, steps=range(5))
-    assert not hidden(optimizer).workers.monitor.log.missing_mean()
     with saying("Training goes on after step 9"):
-        train(ddp, optimizer, steps=range(5, 11))
+        train(ddp, optimizer, steps=range(11))
 
 
 @CHECKS.add
@@ -431,36 +446,67 @@ def test_on_two_ranks(outcomes: list[Any], name: str) -> None:
         assert has_passed, text
 
 
-def beside_our_lines(rank: int, method: str, size: int, records: Path) -> None:
+SIZES = {"local_sgd(2)": 2, "dppf(period=2)": 1, 'consensus_control("ring")': 1}
+"""The ranks of a worker under each method."""
+
+
+def records_of(method: str, folder: Path) -> Path:
+    return folder / "a folder, new" / f"{method.partition('(')[0]}.jsonl"
+
+
+def with_our_lines(method: str) -> Tensor:
     """The edited script lets DDP average its first gradients too, and so has the same numbers."""
-    patches.start(f"{options(method, size=size)},records={bytes(records).hex()}")
-    unedited = expected()
     ddp = DDP(network())
     loss_of(ddp, 0).backward()
-    settings = {"replica_size": size, "total_steps": STEPS, "broadcast": False}
+    settings = {"replica_size": SIZES[method], "total_steps": STEPS, "broadcast": False}
     optimizer = ConsensusOptimizer(adam(ddp), read_method(method), model=ddp, **settings)
     optimizer._keeper.context.diagnostics.watch(None)
     optimizer._keeper.expect_averaged_gradients()
     optimizer.step()
     train(ddp, optimizer, steps=range(1, STEPS))
     optimizer.synchronize()
-    assert torch.equal(unedited, state_of(ddp))
+    return read(ddp)
 
 
-@pytest.mark.parametrize(
-    ("method", "size"),
-    [("controlled_streaming", 2), ("dppf(period=2)", 1), ('consensus_control("ring")', 1)],
-)
-def test_it_is_bitwise_the_edited_script_and_its_records_can_be_drawn(
-    method: str, size: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def assert_gossip_renews_its_mean_in_every_eighth_round() -> None:
+    ddp = DDP(network())
+    optimizer = adam(ddp)
+    latest = read(ddp)
+    for step in range(1, 18):
+        train(ddp, optimizer, steps=range(step, step + 1))
+        own = of_ranks(own_weights(ddp))
+        assert step == 1 or not torch.equal(own[0], own[2])
+        latest = own.mean(0) if step % 8 == 0 else latest
+        assert are_equal(read(ddp))
+        torch.testing.assert_close(read(ddp), latest)
+
+
+def on_four_ranks(rank: int, folder: Path) -> None:
+    job = patches.start(options("gossip_sgd('ring')", steps=20))
+    assert_gossip_renews_its_mean_in_every_eighth_round()
+    unedited = {}
+    for method, size in SIZES.items():
+        records = bytes(records_of(method, folder)).hex()
+        job.configure(Options.parse(f"{options(method, size=size)},records={records}"))
+        job._optimizers = 0  # each is the first of its script
+        ddp = DDP(network())
+        train(ddp, adam(ddp))
+        unedited[method] = read(ddp)
+    for method, weights in unedited.items():  # the prefix is idle from here on
+        assert torch.equal(weights, with_our_lines(method)), method
+
+
+def test_gossip_has_a_mean_and_each_method_is_bitwise_the_edited_script(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    records = tmp_path / "a folder, new" / "run.jsonl"
-    run_ranks(4, beside_our_lines, method, size, records)
-    lines = list(map(json.loads, records.read_text().splitlines()))
-    assert {(each["rank"], each["workers"]) for each in lines} == {(0, 4 // size)}
-    assert not any(each["gradient_bytes"] for each in lines)
-    assert main(["report", str(records), f"--out={tmp_path}/report.png"]) == 0
-    assert method.partition("(")[0] in capsys.readouterr().out
+    run_ranks(4, on_four_ranks, tmp_path)
+    for method, size in SIZES.items():
+        records = records_of(method, tmp_path)
+        lines = list(map(json.loads, records.read_text().splitlines()))
+        assert {(each["rank"], each["workers"]) for each in lines} == {(0, 4 // size)}
+        assert not any(each["gradient_bytes"] for each in lines)
+        assert main(["report", str(records), f"--out={tmp_path}/report.png"]) == 0
+        assert records.stem in capsys.readouterr().out
 
 
 def with_distributed_checkpoints(rank: int, folder: Path) -> None:
@@ -475,39 +521,42 @@ def with_distributed_checkpoints(rank: int, folder: Path) -> None:
     optimizer = torch.optim.SGD(resumed.parameters(), 0.1, 0.9)
     dcp.load(loaded := state(resumed, optimizer), checkpoint_id=folder)
     set_state_dict(resumed, optimizer, **loaded)
-    assert torch.equal(state_of(resumed), of_ranks(state_of(first))[0])
+    assert torch.equal(read(resumed), read(first))
+    assert are_equal(own_weights(resumed))
     train(resumed, optimizer, steps=range(5, STEPS))
     assert_ended_in_mean(resumed)
 
 
-def test_a_distributed_checkpoint_holds_worker_0_and_the_clock(tmp_path: Path) -> None:
+def test_a_distributed_checkpoint_holds_the_mean_and_the_clock(tmp_path: Path) -> None:
     run_ranks(2, with_distributed_checkpoints, tmp_path)
 
 
-def without_total_steps(rank: int, method: str) -> None:
-    job = patches.start(options(method, steps=None))
-    if method == "controlled_streaming":
-        assert are_equal(expected())
-        return
-    with pytest.raises(ValueError, match="Add --total-steps N to consensus-opt run"):
-        expected()
-    if method != "dppf":
-        job.configure(Options.parse(options(method, steps=STEPS + 1)))
+def with_wrong_total_steps(rank: int) -> None:
+    job = patches.start(options("local_sgd(4)"))
+
+    def run(method: str, steps: int | None) -> Any:
+        job.configure(Options.parse(options(method, steps)))
         ddp = DDP(network())
-        with saying(
-            "before that is worker 0's", "and not at step 10", f"write --total-steps {STEPS}"
-        ):
-            train(ddp, optimizer := adam(ddp))
-            hidden(optimizer).log_summary()
+        train(ddp, optimizer := adam(ddp))
+        return hidden(optimizer).workers.monitor.log.missing_mean()
+
+    assert not run("local_sgd(16)", None)
+    for method in "local_sgd(17)", "dppf", "gossip_sgd('ring')":
+        with pytest.raises(ValueError, match="Add --total-steps N to consensus-opt run"):
+            run(method, None)
+    assert not run("dppf", STEPS + 1)
+    for method, saved in {"local_sgd(17)": "an earlier step", METHODS[1]: "worker 0's"}.items():
+        warning = run(method, 100)
+        assert saved in warning
+        assert f"write --total-steps {STEPS}" in warning
 
 
-@pytest.mark.parametrize("method", ["controlled_streaming", "dppf", "gossip_sgd('ring')"])
-def test_only_a_push_and_gossip_need_the_number_of_steps(method: str) -> None:
-    run_ranks(2, without_total_steps, method)
+def test_a_push_gossip_and_rare_rounds_need_the_number_of_steps() -> None:
+    run_ranks(2, with_wrong_total_steps)
 
 
 def compiled(rank: int) -> None:
-    patches.start(options("controlled_streaming"))
+    patches.start(options(METHODS[0]))
     ddp = DDP(network())
     optimizer = adam(ddp)
     optimizer.step = torch.compile(optimizer.step, backend="eager")

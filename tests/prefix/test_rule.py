@@ -1,16 +1,19 @@
-"""The rule under ``consensus-opt run --method``, and the fall back where it cannot hold.
+"""The rule for local steps under ``consensus-opt run``, with a script for DDP.
 
-The training pass and the optimizer see the worker's weights. Every other read sees the common
-model. A write reaches both. ``test_rule_property.py`` combines such uses at random.
+The weights hold the workers' mean as of the latest round. Only a training pass and the optimizer's
+step get the worker's own, to which the script's writes are added. ``test_rule_property.py``
+combines such uses at random.
 """
 
 import copy
+import gc
 import io
-import math
 import pickle
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import redirect_stderr
+from functools import cache
 from typing import Any
-from unittest import mock
 
 import pytest
 import torch
@@ -18,63 +21,93 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.jit._script import script  # public until torch 2.15
 from torch.nn.parallel import DistributedDataParallel as DDP
-from torch.nn.utils import parameters_to_vector
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+from torch.testing import assert_close
 
-from consensus_opt.backends import memory
-from tests.prefix.test_guarantees import (
-    INPUTS,
-    METHODS,
-    STEPS,
-    Prefix,
-    after_steps,
-    outputs_of,
-    own_weights,
-    with_the_prefix,
-)
+from consensus_opt.prefix import notices, patches
+from consensus_opt.prefix.options import Options
+from consensus_opt.rounds.monitoring import run_log
 from tests.prefix.test_local_steps import (
     adam,
     are_equal,
-    batch,
     loss_of,
-    network,
-    saying,
+    of_ranks,
+    options,
+    own_weights,
+    read,
     train,
 )
+from tests.prefix.test_local_steps import network as with_batch_norm
+from tests.support.engines import closing_groups
 from tests.support.harness import run_ranks
-from tests.support.launchers import Checks
+from tests.support.launchers import Checks, attempt
 from tests.support.shared_jobs import selected
 
 CHECKS = Checks()
-FALLS_BACK = "falls back on quantized gradients"
+STEPS, PERIOD = 24, 4
+DPPF = f"dppf({PERIOD}, lam=0.01)"
+INPUTS = torch.randn(20, 16, generator=torch.Generator().manual_seed(1))
 
 
-def trained(
-    between: Callable[[DDP, int], Any] = lambda *_: None, stays_local: bool = True
-) -> Tensor:
-    """Return the weights just before the last step, of a script that does this after each step."""
-    Prefix.restart()
+def restart(method: str = DPPF, steps: int = STEPS) -> None:
+    """Give the prefix of this process the options of a new job."""
+    patches.switch_on(Options.parse(options(method, steps)))._logs = notices.Logs()
+    notices.say.cache_clear()
+
+
+def has_local_steps() -> bool:
+    return patches.job_of_process().options.has_local_steps
+
+
+def network() -> nn.Sequential:
+    """Return a model whose outputs depend on nothing but its weights."""
+    model = with_batch_norm()
+    model[1] = nn.LayerNorm(64)
+    return model
+
+
+@torch.no_grad()
+def outputs_of(model: nn.Module) -> Tensor:
+    outputs = model.eval()(INPUTS)
+    model.train()
+    return outputs
+
+
+def after_steps(steps: int) -> tuple[DDP, Any]:
+    ddp = DDP(network())
+    train(ddp, optimizer := adam(ddp), steps=range(steps))
+    return ddp, optimizer
+
+
+def trained(between: Callable[[DDP, int], Any]) -> Tensor:
+    """Return the worker's weights before the last step, if the script does this after each step."""
     ddp = DDP(network())
     optimizer = adam(ddp)
-    for step in range(STEPS - 1):
-        train(ddp, optimizer, steps=range(step, step + 1))
+    for step in range(1, STEPS):
+        train(ddp, optimizer, steps=range(step - 1, step))
         between(ddp, step)
-    assert Prefix.job.options.has_local_steps == stays_local
-    assert are_equal(own_weights(ddp)) != stays_local
+    assert has_local_steps()
+    assert not are_equal(own_weights(ddp))
     return own_weights(ddp)
 
 
-def read(model: nn.Module) -> Tensor:
-    return parameters_to_vector(model.parameters()).detach()
+@cache
+def undisturbed() -> Tensor:
+    return trained(lambda *_: None)
 
 
 # ---------------------------------------------------------------------- reads
 
 
 @CHECKS.add
-def after_each_step_all_ranks_evaluate_and_save_one_model(rank: int) -> None:
+def the_weights_hold_the_mean_of_the_latest_round(rank: int) -> None:
+    """The pushes of two workers cancel, so a round leaves their mean as it is."""
+    latest = read(network())
+
     def look(ddp: DDP, step: int) -> None:
-        assert step == 0 or not are_equal(own_weights(ddp))
+        if step % PERIOD == 0:
+            latest.copy_(of_ranks(own_weights(ddp)).mean(0))
+        assert_close(read(ddp), latest)
         evaluated = outputs_of(ddp)
         assert are_equal(evaluated)
         torch.save(ddp.module.state_dict(), file := io.BytesIO())
@@ -82,35 +115,29 @@ def after_each_step_all_ranks_evaluate_and_save_one_model(rank: int) -> None:
         assert torch.equal(outputs_of(twin), evaluated)
         assert torch.equal(outputs_of(copy.deepcopy(ddp.module)), evaluated)
 
-    assert torch.equal(trained(look), trained())
+    assert torch.equal(trained(look), undisturbed())
 
 
 @CHECKS.add
 def each_way_to_read_a_weight_gives_the_common_model(rank: int) -> None:
-    def sent(weight: Tensor) -> Tensor:
-        parts = [torch.empty_like(weight) for _ in range(2)]
-        dist.all_gather(parts, weight.data)
-        return parts[rank]
-
     reads: list[Callable[[Any], Tensor]] = [
-        lambda weight: weight.norm(),
-        lambda weight: weight.data.T[1:].clone(),
-        lambda weight: torch.from_numpy(weight.detach().numpy().copy()),
-        lambda weight: torch.tensor(weight.tolist()),
-        lambda weight: torch.zeros_like(weight).copy_(weight),
-        lambda weight: torch.stack(torch._foreach_norm([weight, weight])),
+        lambda weight: ThreadPoolExecutor(1).submit(weight.clone).result(),
+        torch.compile(lambda weight: weight + 0, backend="eager", fullgraph=True),
+        lambda weight: torch.func.grad(lambda x: (x * weight).sum())(torch.ones_like(weight)),
+        nn.Parameter,
+        lambda weight: torch.from_numpy(weight.detach().numpy()),
         lambda weight: pickle.loads(pickle.dumps(weight)),
-        lambda weight: pickle.loads(pickle.dumps(weight.detach())),
         copy.deepcopy,
-        sent,
     ]
 
     def look(ddp: DDP, step: int) -> None:
-        result = reads[step % len(reads)](ddp.module[0].weight)
-        assert type(result) in (Tensor, nn.Parameter)
-        assert are_equal(result), step
+        weight = ddp.module[0].weight
+        assert type(weight) is nn.Parameter
+        assert are_equal(weight)
+        for number, way in enumerate(reads):
+            assert torch.equal(way(weight), weight), (number, step)
 
-    assert torch.equal(trained(look), trained())
+    assert torch.equal(trained(look), undisturbed())
 
 
 @CHECKS.add
@@ -123,30 +150,25 @@ def a_read_between_accumulated_batches_is_common(rank: int) -> None:
 
 
 @CHECKS.add
-def a_moving_average_is_one_model_even_if_rank_0_has_just_saved(rank: int) -> None:
+def a_moving_average_is_one_model(rank: int) -> None:
     average = AveragedModel(network(), multi_avg_fn=get_ema_multi_avg_fn(0.9))
-
-    def update(ddp: DDP, step: int) -> None:
-        if rank == 0 and step % 7 == 6:
-            ddp.state_dict()
-        average.update_parameters(ddp.module)
-        assert step == 0 or are_equal(outputs_of(average)), step
-
-    assert torch.equal(trained(update), trained())
+    trained(lambda ddp, _: average.update_parameters(ddp.module))
+    assert are_equal(outputs_of(average))
+    assert not torch.equal(read(average), read(network()))
 
 
 @CHECKS.add
-def a_teacher_sees_the_common_model_before_or_inside_the_training_pass(rank: int) -> None:
+def a_teacher_sees_the_common_model_before_and_between_the_passes(rank: int) -> None:
     ddp = DDP(network())
     optimizer = adam(ddp)
     for step in range(STEPS - 1):
         optimizer.zero_grad()
         assert are_equal(outputs_of(ddp.module))
         loss = loss_of(ddp, step)
-        assert step == 0 or are_equal(outputs_of(ddp.module))
+        assert are_equal(outputs_of(ddp.module))
         loss.backward()
         optimizer.step()
-    assert torch.equal(own_weights(ddp), trained())
+    assert torch.equal(own_weights(ddp), undisturbed())
 
 
 @CHECKS.add
@@ -163,17 +185,6 @@ def a_hook_of_the_step_reads_the_common_model_also_through_an_old_state_dict(ran
 
 
 @CHECKS.add
-def an_evaluation_may_take_gradients_of_its_inputs(rank: int) -> None:
-    def forces(ddp: DDP, step: int) -> None:
-        for _ in range(3):
-            inputs = INPUTS.clone().requires_grad_()
-            assert are_equal(*torch.autograd.grad(ddp.module.eval()(inputs).sum(), inputs))
-        ddp.train()
-
-    assert torch.equal(trained(forces), trained())
-
-
-@CHECKS.add
 def a_closure_follows_the_rule_too(rank: int) -> None:
     ddp, optimizer = after_steps(6)
 
@@ -187,138 +198,136 @@ def a_closure_follows_the_rule_too(rank: int) -> None:
 
 @CHECKS.add
 def no_habit_of_looking_changes_the_training(rank: int) -> None:
-    def reloads_its_own_copy(ddp: DDP, step: int) -> None:
-        if step % 6 == 5:
+    def look(ddp: DDP, step: int) -> None:
+        model = ddp.module.eval()
+        inputs = INPUTS.clone().requires_grad_()
+        assert are_equal(*torch.autograd.grad(model(inputs).sum(), inputs))
+        if step % 5 == 4:
             ddp.load_state_dict(copy.deepcopy(ddp.state_dict()))
-
-    def evaluates_with_gradients(ddp: DDP, step: int) -> None:
-        assert are_equal(ddp.module.eval()(INPUTS))
-        ddp.train()
-
-    @torch.no_grad()
-    def rank_0_exports_alone(ddp: DDP, step: int) -> None:
-        if rank == 0 and step == 3:
-            model = ddp.module.eval()
+        if rank == 0 and step == 6:
             exported = torch.export.export(model, (INPUTS,)).module()(INPUTS)
-            assert torch.allclose(exported, outputs_of(model), atol=1e-6)
+            assert_close(exported, outputs_of(model))
             script(copy.deepcopy(model))
+        loss_of(model.train(), 0)  # no backward pass follows
+        assert are_equal(outputs_of(model))
 
-    plain = trained()
-    for habit in reloads_its_own_copy, evaluates_with_gradients, rank_0_exports_alone:
-        assert torch.equal(trained(habit), plain), habit
-
-
-@CHECKS.add
-def a_use_through_which_gradients_come_back_belongs_to_the_training(rank: int) -> None:
-    uses: list[Callable[[Any], Tensor]] = [
-        lambda model: model.eval()(INPUTS),
-        lambda model: nn.functional.linear(INPUTS, model[0].weight),
-    ]
-    for use in uses:
-        ddp, optimizer = after_steps(4)
-        for step in range(8):
-            optimizer.zero_grad()
-            outputs = use(ddp.module)
-            assert are_equal(outputs) == (step == 0)
-            (outputs * (1 + rank)).sin().sum().backward()
-            optimizer.step()
-        assert Prefix.job.options.has_local_steps
+    assert torch.equal(trained(look), undisturbed())
 
 
 @CHECKS.add
-def an_evaluation_may_follow_a_dropped_loss(rank: int) -> None:
-    ddp, _ = after_steps(6)
-    loss_of(ddp.module, 0)
-    assert are_equal(outputs_of(ddp.module))
+def ctrl_c_in_a_pass_leaves_the_common_model(rank: int) -> None:
+    def interrupt(*_: Any) -> None:
+        raise KeyboardInterrupt
+
+    def look(ddp: DDP, step: int) -> None:
+        model, before = ddp.module, read(ddp)
+        with model[2].register_forward_hook(interrupt), pytest.raises(KeyboardInterrupt):
+            model(INPUTS)
+        assert torch.equal(read(ddp), before)
+        (inputs := INPUTS.clone().requires_grad_()).register_hook(interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            torch.autograd.grad(model(inputs).sum(), inputs)
+        assert torch.equal(read(ddp), before)
+
+    assert torch.equal(trained(look), undisturbed())
+
+
+@CHECKS.add
+def no_step_between_two_rounds_waits_for_another_rank(rank: int) -> None:
+    """Rank 1 takes steps 6 and 7 only after rank 0 has."""
+    store = dist.distributed_c10d._get_default_store()
+    ddp, optimizer = after_steps(5)
+    if rank == 1:
+        store.wait(["is ahead"])
+    train(ddp, optimizer, steps=range(5, 7))
+    store.set("is ahead", "")
+    train(ddp, optimizer, steps=range(7, 8))
 
 
 # ---------------------------------------------------------------------- writes
 
 
 @CHECKS.add
-def what_a_script_writes_is_evaluated_saved_and_trained(rank: int) -> None:
-    for looks_first in False, True:
-        ddp, optimizer = after_steps(10)
-        if looks_first:
-            outputs_of(ddp)
-        ddp.module[3].weight.data.fill_(0.5)
-        assert (ddp.module.state_dict()["3.weight"] == 0.5).all()
-        for step in range(10, 16):
+def a_decay_by_hand_reaches_the_worker_and_the_common_model(rank: int) -> None:
+    def decay(ddp: DDP, step: int) -> None:
+        own, common = own_weights(ddp), read(ddp)
+        for each in ddp.parameters():
+            if step % 2:
+                each.data.mul_(0.9)
+            else:
+                each.data = 0.9 * each.data
+        assert torch.equal(read(ddp), 0.9 * common)
+        assert_close(own_weights(ddp), own - 0.1 * common)
+
+    trained(decay)
+
+
+@CHECKS.add
+def each_pass_obeys_a_mask_until_the_script_regrows_a_weight(rank: int) -> None:
+    for saves_own in False, True:  # as the frameworks do for the file of a worker
+        ddp = DDP(network())
+        optimizer = adam(ddp)
+        weight = ddp.module[3].weight
+        seen: list[Tensor] = []
+        ddp.module[3].register_forward_hook(lambda m, *_, s=seen: s.append(m.weight.data.clone()))
+        for step in range(14):
             train(ddp, optimizer, steps=range(step, step + 1))
-            saved = ddp.module.state_dict()
-            assert (saved["3.weight"] - 0.5).abs().max() < 0.15
-            assert are_equal(saved["0.weight"])
+            weight.data[:, ::2] = 0
+            if saves_own:
+                own_weights(ddp)
+        assert not any(each[:, ::2].any() for each in seen[PERIOD:])
+        assert seen[-1][:, 1::2].all()
+        weight.data[:, 0] = 0.5
+        loss_of(ddp, 14)
+        assert_close(seen[-1][:, 0], weight.data[:, 0], atol=0.05, rtol=0)
+        assert not seen[-1][:, 2::2].any()
 
 
 @CHECKS.add
 def a_moving_average_may_take_the_place_of_the_weights(rank: int) -> None:
-    def copies(weight: Any, values: Tensor) -> Tensor:
-        kept = weight.detach().cpu().clone() * 1
-        weight.data.copy_(values)
+    def loads(model: nn.Module, values: dict[str, Tensor]) -> dict[str, Tensor]:
+        kept = copy.deepcopy(model.state_dict())
+        model.load_state_dict(values)
         return kept
 
-    def assigns(weight: Any, values: Tensor) -> Tensor:
-        kept, weight.data = weight.data, values
+    def assigns(model: nn.Module, values: dict[str, Tensor]) -> dict[str, Tensor]:
+        kept = model.state_dict()
+        for name, each in model.named_parameters():
+            each.data = values[name]
         return kept
 
-    for exchange in copies, assigns:
+    average = network()
 
-        def swap(ddp: DDP, step: int, exchange: Any = exchange) -> None:
-            if step % 3 == 2:
-                kept = [exchange(each, torch.full_like(each, 0.25)) for each in ddp.parameters()]
-                assert (ddp.state_dict()["module.0.weight"] == 0.25).all()
-                for each, values in zip(ddp.parameters(), kept, strict=True):
-                    exchange(each, values)
+    def swap(ddp: DDP, step: int) -> None:
+        exchange = loads if step % 3 else assigns
+        kept = exchange(ddp.module, average.state_dict())
+        assert torch.equal(outputs_of(ddp), outputs_of(average))
+        exchange(ddp.module, kept)
 
-        assert torch.equal(trained(swap), trained()), exchange
-
-
-def mask(weight: Any) -> None:
-    weight.data[..., ::2] = 0
-
-
-def assign_decayed(weight: Any) -> None:
-    weight.data = weight.data.add(weight.data, alpha=-0.01)
-
-
-WRITES: list[Callable[[Any], Any]] = [
-    mask,
-    assign_decayed,
-    lambda weight: weight.data.clamp_(-0.05, 0.05),
-    lambda weight: weight.sub_(0.01 * weight),
-    lambda weight: weight.view(-1)[3:9].zero_(),
-    lambda weight: weight.copy_(weight / weight.norm(dim=-1, keepdim=True)),
-    lambda weight: torch._foreach_mul_([weight], [0.9]),
-]
+    assert torch.equal(trained(swap), undisturbed())
 
 
 @CHECKS.add
-def a_write_in_each_step_acts_on_the_worker_and_on_the_common_model_exactly(rank: int) -> None:
-    for number, write in enumerate(WRITES):
-
-        @torch.no_grad()
-        def check(ddp: DDP, step: int, write: Any = write, number: int = number) -> None:
-            weight = ddp.module[3].weight
-            with Prefix.job.script.own_weights():
-                write(own := weight.clone())
-            write(common := ddp.state_dict()["module.3.weight"].clone())
-            if step % 2:
-                Prefix.job.script.hide()
-                Prefix.job.script.watch()
-            write(weight)
-            assert torch.equal(ddp.state_dict()["module.3.weight"], common), (number, step)
-            assert are_equal(common)
-            with Prefix.job.script.own_weights():
-                assert torch.equal(weight, own), (number, step)
-
-        trained(check)
+def a_rollback_replaces_the_workers_own_weights(rank: int) -> None:
+    for further_steps, loads_optimizer in (5, False), (1, True):
+        ddp, optimizer = after_steps(5)
+        weights, state = copy.deepcopy([ddp.state_dict(), optimizer.state_dict()])
+        saved = read(ddp)
+        train(ddp, optimizer, steps=range(further_steps))
+        ddp.load_state_dict(weights)
+        if loads_optimizer:
+            optimizer.load_state_dict(state)
+        assert torch.equal(own_weights(ddp), saved)
+        train(ddp, optimizer, steps=range(12))
+        assert are_equal(read(ddp))
+        assert not torch.equal(read(ddp), saved)
 
 
 @CHECKS.add
 def the_perturbation_of_sam_is_the_workers_own(rank: int) -> None:
     for restores in True, False:
         ddp, optimizer = after_steps(4)
-        for step in range(4, 16):
+        for step in range(4, STEPS - 1):
             optimizer.zero_grad()
             loss_of(ddp, step).backward()
             before = own_weights(ddp)
@@ -330,32 +339,74 @@ def the_perturbation_of_sam_is_the_workers_own(rank: int) -> None:
                 each.data = kept if restores else each.data - move
             assert torch.allclose(own_weights(ddp), before, atol=1e-6)
             optimizer.step()
-        assert Prefix.job.options.has_local_steps
+        assert has_local_steps()
+
+
+# ---------------------------------------------------------------------- optimizers
 
 
 @CHECKS.add
-def each_merge_before_a_restart_reads_the_mean(rank: int) -> None:
-    """ReLoRA would otherwise lose what the workers have not sent yet."""
-    Prefix.restart(steps=100)
-    ddp = DDP(network())
-    optimizer = adam(ddp)
-    weight = ddp.module[3].weight
-    for start in 0, 19:
-        train(ddp, optimizer, steps=range(start, start + 19))
-        with torch.no_grad():
-            assert torch.equal(weight + 0, ddp.module.state_dict()["3.weight"])
-            weight.normal_(std=0.1)
+def two_optimizers_keep_one_model(rank: int) -> None:
+    """The first holds a part of the model, and the second the rest or all of it."""
+    for first_of_second in 2, 0:
+        ddp = DDP(network())
+        optimizers = adam(ddp.module[:2]), adam(ddp.module[first_of_second:])
+        for step in range(STEPS):
+            train(ddp, *optimizers, steps=range(step, step + 1))
+            assert are_equal(read(ddp)), step
+            assert are_equal(own_weights(ddp)) == (step in (0, STEPS - 1)), step
+        assert has_local_steps()
 
 
 @CHECKS.add
-def a_new_write_after_routine_ones_is_saved(rank: int) -> None:
-    def write(ddp: DDP, step: int) -> None:
-        weight = ddp.module[0].weight.data.clamp_(-0.2, 0.2)
-        if step == 12:
-            weight.copy_(signs := 0.2 * weight.sign())
-            assert torch.equal(ddp.module.state_dict()["0.weight"], signs)
+def a_new_optimizer_goes_on_whenever_the_old_one_is_freed(rank: int) -> None:
+    for is_freed in False, rank == 0:
+        ddp, old = after_steps(6)
+        before = read(ddp)
+        if is_freed:
+            del old
+            gc.collect()
+        optimizer = adam(ddp)
+        for step in range(6, STEPS):
+            train(ddp, optimizer, steps=range(step, step + 1))
+            assert are_equal(read(ddp)), step
+        assert not torch.equal(read(ddp), before)
+        assert torch.equal(own_weights(ddp), read(ddp))
+        assert has_local_steps()
 
-    trained(write)
+
+class StepsItself(nn.Module):
+    """Like Lightning's manual optimization, it takes the whole step inside of its call."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.ddp = DDP(network())
+        self.optimizer = adam(self)
+
+    def forward(self, step: int) -> None:
+        train(self.ddp, self.optimizer, steps=range(step, step + 1))
+
+
+@CHECKS.add
+def a_step_may_lie_inside_of_a_training_pass(rank: int) -> None:
+    model = StepsItself()
+    for step in range(STEPS - 1):
+        model(step)
+        assert are_equal(read(model))
+    assert torch.equal(own_weights(model), undisturbed())
+
+
+@CHECKS.add
+def ten_optimizers_print_few_lines(rank: int) -> None:
+    run_log.summarize_all()  # those of the earlier checks
+    restart(steps=2)
+    with redirect_stderr(io.StringIO()) as printed:
+        for _ in closing_groups(range(10)):
+            after_steps(2)
+        run_log.summarize_all()
+    assert len(printed.getvalue().splitlines()) <= 3 * 8, printed.getvalue()
+    assert printed.getvalue().count("Training with 10 optimizers ended") == (rank == 0)
+    assert printed.getvalue().count("Time: 20 steps") == (rank == 0)
 
 
 # ---------------------------------------------------------------------- compiled code
@@ -385,38 +436,7 @@ def a_compiled_evaluation_is_common_and_is_compiled_once(rank: int) -> None:
         train(ddp, optimizer, steps=range(step, step + 1))
         assert are_equal(evaluate(INPUTS))
     assert len(graphs) == 1
-    assert Prefix.job.options.has_local_steps
-
-
-class CallsItself(nn.Module):
-    """It conditions on two outputs of its own, as a diffusion model may, and refuses NaN."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.layers = network()
-
-    def forward(self, inputs: Tensor, is_inner: bool = False) -> Tensor:
-        if inputs.isnan().any():
-            raise ValueError("a bad batch")
-        if self.training and not is_inner:
-            with torch.no_grad():
-                self(inputs, is_inner=True)
-                self.layers(INPUTS)
-                self.weights_in_pass = read(self)
-        return self.layers(inputs)
-
-
-@CHECKS.add
-def a_model_may_call_itself_or_raise(rank: int) -> None:
-    ddp = DDP(model := CallsItself())
-    train(ddp, adam(ddp), steps=range(6))
-    model(batch(6))
-    assert not are_equal(model.weights_in_pass)
-    model.register_forward_hook(lambda *_: None, always_call=True)
-    with pytest.raises(ValueError, match="a bad batch"):
-        model(batch(7) * torch.nan)
-    assert are_equal(outputs_of(model))
-    assert len(model._forward_hooks) == 1
+    assert has_local_steps()
 
 
 @CHECKS.add
@@ -427,97 +447,84 @@ def a_model_in_torchscript_has_the_common_model(rank: int) -> None:
     assert are_equal(outputs_of(ddp.module))
 
 
-@CHECKS.add
-def gossip_says_once_that_it_has_no_common_model(rank: int) -> None:
-    Prefix.restart('consensus_control("ring")')
-    with saying("Gossip has no common model"):
-        ddp, _ = after_steps(6)
-        outputs_of(ddp)
-
-
-# ---------------------------------------------------------------------- the fall back
+# ---------------------------------------------------------------------- buffers
 
 
 @CHECKS.add
-def writes_that_differ_between_the_ranks_get_identical_workers(rank: int) -> None:
-    def prune(ddp: DDP, step: int) -> None:
-        if step == 5:
-            ddp.module[0].weight.data[rank] = 0
-
-    with saying(FALLS_BACK, "other values to the weights on each rank"):
-        trained(prune, stays_local=False)
-
-
-@CHECKS.add
-def slow_weights_that_replace_the_fast_ones_get_identical_workers(rank: int) -> None:
-    slow = [each.detach() for each in network().parameters()]
-
-    @torch.no_grad()
-    def look_ahead(ddp: DDP, step: int) -> None:
-        for kept, each in zip(slow, ddp.parameters(), strict=True) if step % 4 == 3 else ():
-            each.copy_(kept.lerp_(each, 0.5))
-
-    with saying(FALLS_BACK, "keeps replacing the weights"):
-        trained(look_ahead, stays_local=False)
-    assert are_equal(slow[0])
-
-
-@CHECKS.add
-def a_write_through_numpy_stays_and_gets_identical_workers(rank: int) -> None:
-    ddp = DDP(network())
-    view = ddp.module[0].weight.data.numpy()
-    train(ddp, optimizer := adam(ddp), steps=range(6))
-    view.fill(0.5)
-    assert (ddp.state_dict()["module.0.weight"] == 0.5).all()
-    with saying(FALLS_BACK, "writes weights past torch"):
-        train(ddp, optimizer, steps=range(6, 16))
-
-
-@CHECKS.add
-def a_moving_average_that_parts_is_repaired(rank: int) -> None:
-    ddp = DDP(network())
+def batch_norm_evaluates_alike_through_the_wrapper(rank: int) -> None:
+    ddp = DDP(with_batch_norm())
     optimizer = adam(ddp)
-    average = AveragedModel(ddp.module, multi_avg_fn=get_ema_multi_avg_fn(0.9))
-    optimizer.register_step_pre_hook(lambda *_: average.update_parameters(ddp.module))
-    with saying(FALLS_BACK, "a moving average of the weights differs"):
-        train(ddp, optimizer, steps=range(16))
-    assert are_equal(read(average))
+    for start in 0, 6:
+        train(ddp, optimizer, steps=range(start, start + 6))
+        assert not are_equal(ddp.module[1].running_mean)
+        assert are_equal(outputs_of(ddp))
 
 
 @CHECKS.add
-def a_compiled_training_pass_gets_identical_workers(rank: int) -> None:
-    for head in nn.Identity(), nn.Linear(16, 16):
-        Prefix.restart()
-        ddp = DDP(network())
-        optimizer = adam(ddp)
-        forward = torch.compile(lambda inputs, ddp=ddp: ddp(inputs), backend="eager")
-        with saying(FALLS_BACK, "inside a compiled function"):
-            train(lambda_module(forward, head, ddp), optimizer, steps=range(12))
-        assert are_equal(read(ddp))
-
-
-def lambda_module(forward: Any, head: nn.Module, ddp: DDP) -> Any:
-    """Return what ``train`` needs of a model, without being a module."""
-    return mock.Mock(side_effect=lambda inputs: head(forward(inputs)), zero_grad=ddp.zero_grad)
-
-
-@CHECKS.add
-def without_the_memory_for_a_common_model_the_workers_stay_identical(rank: int) -> None:
-    with (
-        mock.patch.object(memory, "free_bytes", return_value=0 if rank else math.inf),
-        saying(FALLS_BACK, "which rank 1 cannot spare"),
-    ):
-        ddp, _ = after_steps(6)
+def the_mean_of_gossip_leaves_a_later_backward_pass_intact(rank: int) -> None:
+    restart("gossip_sgd('ring')")
+    ddp = DDP(with_batch_norm())
+    optimizer = adam(ddp.module[3])
+    for step in range(9):
+        inputs = INPUTS.clone().requires_grad_()
+        features = ddp.module[:2](inputs)
+        train(ddp, optimizer, steps=range(step, step + 1))
+        torch.autograd.grad(features.sum(), inputs)
     assert are_equal(read(ddp))
 
 
-def run_checks(rank: int, method: str, names: list[str]) -> Any:
-    return with_the_prefix(rank, method, names, CHECKS)
+def with_buffers(**settings: Any) -> tuple[DDP, Any]:
+    model = with_batch_norm()
+    model.register_buffer("scale", torch.zeros(3))
+    model.register_buffer("codes", torch.zeros(5000, dtype=torch.int64))
+    ddp = DDP(model, **settings)
+    return ddp, adam(ddp)
 
 
-@pytest.fixture(scope="module", params=METHODS)
+@CHECKS.add
+def a_buffer_that_all_ranks_write_is_rank_0s_after_the_next_steps(rank: int) -> None:
+    ddp, optimizer = with_buffers()
+    train(ddp, optimizer, steps=range(9))
+    ddp.module.scale.fill_(1 + rank)
+    train(ddp, optimizer, steps=range(9, 11))
+    assert (ddp.module.scale == 1).all()
+
+
+@CHECKS.add
+def a_buffer_that_one_rank_writes_gets_rank_0s_values(rank: int) -> None:
+    for writer in 0, 1:
+        ddp, optimizer = with_buffers()
+        train(ddp, optimizer, steps=range(6))
+        if rank == writer:
+            ddp.module.codes[-1] = 7
+        train(ddp, optimizer, steps=range(6, STEPS - 1))
+        assert ddp.module.codes[-1] == (7 if writer == 0 else 0)
+
+
+@CHECKS.add
+def the_last_step_averages_only_statistics(rank: int) -> None:
+    for broadcasts in True, False:
+        ddp, optimizer = with_buffers(broadcast_buffers=broadcasts)
+        train(ddp, optimizer, steps=range(STEPS - 1))
+        ddp.module.scale.fill_(1 + rank)
+        train(ddp, optimizer, steps=range(STEPS - 1, STEPS))
+        assert of_ranks(ddp.module.scale)[:, 0].tolist() == [1, 1 if broadcasts else 2]
+        assert are_equal(ddp.module[1].running_mean)
+
+
+def run_checks(rank: int, checks: dict[str, Callable[[int], None]]) -> Any:
+    """Attempt each check as a job of its own."""
+    results = {}
+    for name, check in checks.items():
+        restart()
+        results[name] = attempt(lambda check=check: check(rank))
+    return results
+
+
+@pytest.fixture(scope="module")
 def outcomes(request: pytest.FixtureRequest) -> list[Any]:
-    return run_ranks(2, run_checks, request.param, selected(request, CHECKS, "name"), timeout=540)
+    chosen = {name: CHECKS[name] for name in selected(request, CHECKS, "name")}
+    return run_ranks(2, run_checks, chosen, timeout=400)
 
 
 @pytest.mark.parametrize("name", CHECKS)

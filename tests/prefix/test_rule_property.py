@@ -14,15 +14,14 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.nn.utils import parameters_to_vector
 
-from consensus_opt.prefix import patches
-from tests.prefix.test_guarantees import INPUTS, Prefix
-from tests.prefix.test_local_steps import are_equal, batch, options
+from tests.prefix.test_local_steps import are_equal, batch
+from tests.prefix.test_rule import INPUTS, has_local_steps, restart
 from tests.support.engines import closing_groups
 from tests.support.harness import run_ranks
 from tests.support.thoroughness import LONG
 
 SEEDS = range(60 if LONG else 10)
-METHODS = ["controlled_streaming(share=0.25)", "local_sgd(3)"]
+METHODS = ["dppf(2, lam=0.001)", "local_sgd(3)"]
 STEPS = 14
 RATE = 0.002
 """So small that all steps together move a weight far less than any write does."""
@@ -130,11 +129,10 @@ def run(rank: int, seed: int) -> list[tuple[str, Tensor, bool]]:
 
 def plain_and_prefixed(rank: int) -> dict[int, Any]:
     plain = {seed: run(rank, seed) for seed in closing_groups(SEEDS)}
-    Prefix.job = patches.start(options(METHODS[0]))
     found = {}
     for seed in closing_groups(SEEDS):
-        Prefix.restart(METHODS[seed % 2], steps=1000)
-        found[seed] = plain[seed], run(rank, seed), Prefix.job.options.has_local_steps
+        restart(METHODS[seed % 2], steps=1000)
+        found[seed] = plain[seed], run(rank, seed), has_local_steps()
     return found
 
 
@@ -145,12 +143,9 @@ def runs() -> dict[int, Any]:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_each_read_is_equal_on_all_ranks_and_near_that_of_ddp(runs: Any, seed: int) -> None:
-    plain, ours, _ = runs[seed]
+    plain, ours, stays_local = runs[seed]
+    assert stays_local
     for (name, expected, is_equal), (_, result, stays_equal) in zip(plain, ours, strict=True):
         assert is_equal, name
         assert stays_equal, name
         assert (result - expected).abs().max() < TOLERANCE, name
-
-
-def test_most_scripts_keep_their_local_steps(runs: Any) -> None:
-    assert sum(stays_local for *_, stays_local in runs.values()) >= len(runs) / 2

@@ -69,8 +69,7 @@ class Run:
 
     def reference(self) -> Tensor:
         """Return the reference copy as such rows."""
-        rows = self.optimizer.workers.keeper.common_values().rows()
-        return torch.cat(rows, -1).view(len(self.workers), -1)
+        return _reference(self.optimizer).view(len(self.workers), -1)
 
     def distance(self) -> float:
         return self.optimizer.consensus_distance()
@@ -84,10 +83,15 @@ class Run:
         return self
 
 
+def _reference(optimizer: ConsensusOptimizer) -> Tensor:
+    workers = optimizer.workers
+    return torch.cat(workers.state.model_compressor.reference(workers.parameters()), -1)
+
+
 def assert_one_reference(optimizer: ConsensusOptimizer, group: Any = None) -> None:
     """All ranks hold the same reference copy, which factors have moved; a collective call."""
     optimizer.mean_of(0)  # no message stays in flight
-    reference = torch.cat(optimizer.workers.keeper.common_values().rows(), -1)
+    reference = _reference(optimizer)
     every: list[Any] = [None] * dist.get_world_size(group)
     dist.all_gather_object(every, reference, group)
     assert all(torch.equal(each, every[0]) for each in every)

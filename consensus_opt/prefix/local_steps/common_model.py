@@ -118,23 +118,26 @@ class CommonModel:
     @contextmanager
     def own_weights(self) -> Iterator[None]:
         """Return a block in which the weights have the worker's own values; blocks may nest."""
+        self._find_pruned()
         with self._swapped(releases_before=True, releases_after=True):
             yield
 
     @contextmanager
     def training_pass(self, is_backward: bool) -> Iterator[None]:
         """The same for a pass. An engine keeps what it has gathered until its backward pass."""
-        if self._is_new:
-            self._find_pruned()
+        self._find_pruned()
+        self._is_new = False
         awaits_backward = not is_backward and torch.is_grad_enabled()
         with self._swapped(not is_backward, releases_after=not (is_backward or awaits_backward)):
             yield
 
     def _find_pruned(self) -> None:
+        """Look at what the script has written to a new mean, before a swap takes that in."""
+        if not self._is_new:
+            return
         copies = [each for each in self._copies.values() if not (each.depth or each.is_released)]
         if not copies:
             return
-        self._is_new = False
         copies.sort(key=lambda each: each.place.itemsize == 2)  # the order of norms()
         with _writing():
             for each in copies:

@@ -15,7 +15,7 @@ from consensus_opt.gradient_sync.low_rank.passes import Passes
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.views import Workers
-from consensus_opt.patching import WeakHook, wrap
+from consensus_opt.patching import WeakHook, patched, wrap
 from consensus_opt.prefix.local_steps import obstacles
 from consensus_opt.prefix.local_steps.common_model import CommonModel
 from consensus_opt.prefix.local_steps.step_hooks import Calls, postponed_hooks
@@ -101,6 +101,7 @@ class Supervisor:
         self._update: obstacles.UpdateWatch | None = None
         self._undo = ExitStack()
         self._is_in_step = False
+        self._is_in_pass = False  # Lightning's manual optimization takes its steps inside of one
         self._is_exact = False  # whether the common model is the mean after the latest step
         self._is_new = False  # whether the common model has got new values since the last sample
         self._sample: obstacles.WeightSample | None = None
@@ -228,7 +229,7 @@ class Supervisor:
     def _training_pass(self, is_backward: bool) -> Iterator[None]:
         if is_backward:
             self._begin_backward()
-        with self.common_model.training_pass(is_backward):
+        with self.common_model.training_pass(is_backward), patched(self, _is_in_pass=True):
             yield
         if is_backward:
             self._has_gradients = self._finds_gradients()
@@ -252,7 +253,7 @@ class Supervisor:
         is_needed = workers.has_rounds or self.common_model.is_kept
         if self._is_in_step or not (is_needed and workers.engine.begin_step()):
             return None
-        expects_pass = self.common_model.is_kept and has_common_model(self.optimizer.method)
+        expects_pass = self.common_model.is_kept and not self._is_in_pass
         expects_pass &= bool(workers.engine.weights()) or self._finds_gradients()
         if workers.has_rounds:
             self._prepare_local_step()
@@ -283,13 +284,13 @@ class Supervisor:
         if self._checksum is not None:
             self._check.model = self._checksum()
             self._checksum = None
-        if self._sample is not None:
+        if self._sample is not None and not self._is_in_pass:
             self._checksum = self._sample.start_checksum()
             self._sample = None
 
     def _sample_new_model(self) -> None:
         """Note a new common model before the script sees it, and what may be trained by hand."""
-        if self._is_new and self.common_model.is_kept:
+        if self._is_new and self.common_model.is_kept and not self._is_in_pass:
             workers = self._workers
             others = workers.context.inventory.untrained().values()
             is_averaged = workers.keeper.route.averages_whole_model

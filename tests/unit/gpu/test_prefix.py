@@ -1,132 +1,82 @@
-"""On the simulated GPU, the guarantees of ``consensus-opt run --method`` make no host wait.
+"""On the simulated GPU, the common model of ``consensus-opt run`` seldom makes the host wait.
 
-The same script trains twice: with the hidden optimizer alone, as 0.6.0 has it, and with all hooks
-and a supervisor. Autograd does not run on fake GPUs, so kernels stand for the backward pass.
+The same script trains twice: with an optimizer alone, and with its supervisor. Autograd does not
+run on fake GPUs, so a kernel stands for the backward pass.
 """
 
 import warnings
-from functools import partial
-from typing import Any, NamedTuple
+from contextlib import nullcontext
+from typing import Any
 
 import pytest
 import torch
 from torch import Tensor, nn
 
-from benchmarks.simulated_gpu.cluster import Cluster, Steps, time_host_messages, train
+from benchmarks.simulated_gpu.cluster import Cluster, Steps, train
 from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
-from consensus_opt import ConsensusOptimizer, Method, controlled_streaming, dppf
-from consensus_opt.backends.route import Route
-from consensus_opt.backends.torch_distributed import TorchTransport
-from consensus_opt.patching import patched
-from consensus_opt.prefix.guarantees.norms import NORMS
-from consensus_opt.prefix.guarantees.supervisor import Supervisor
+from consensus_opt import ConsensusOptimizer, Method, dppf, local_sgd
 from consensus_opt.prefix.job import PrefixedJob
+from consensus_opt.prefix.local_steps.supervisor import SUPERVISORS
 from consensus_opt.prefix.options import Options
-from consensus_opt.rounds.engine import Engine
-from consensus_opt.transports import Transport
 from tests.support.harness import run_ranks
 
 STEP = 0.1
-LATENCY = 0.05
-TOLERANCE = STEP / 10
-"""The host may lose so much of its lead, to the launches of the checks."""
-STEPS = 16
-"""They hold several rounds, reports and messages with statistics."""
-METHODS = {"streaming": controlled_streaming(share=0.25), "DPPF": dppf()}
-
-
-class Run(NamedTuple):
-    """What the steps did, and by how many seconds the host was ahead of the GPU before each.
-
-    That lead also shows a wait for a thread which waits for the GPU.
-    """
-
-    steps: Steps
-    leads: list[float]
+PERIOD = 4
+METHODS = {"local SGD": local_sgd(PERIOD), "DPPF": dppf(PERIOD)}
 
 
 class Model(nn.Module):
-    """Has running statistics, other buffers, and a parameter that the optimizer does not hold."""
+    """Notes in each call whether its weights hold the common model."""
 
     def __init__(self) -> None:
         super().__init__()
         self.layers = nn.Sequential(nn.Linear(64, 96), nn.BatchNorm1d(96), nn.Linear(96, 7))
-        self.scale = nn.Parameter(torch.empty(7))
-        self.register_buffer("mask", torch.empty(100, 100, dtype=torch.bool))
-        self.register_buffer("offset", torch.empty(7))
+        self.was_common: list[bool] = []
 
     def forward(self, x: Tensor) -> Tensor:
+        self.was_common.append(holds_common_model())
         with torch.no_grad():
-            return self.layers(x) * self.scale + self.offset
+            return self.layers(x)
 
 
-class RouteOfDDP(Route):
-    averages_whole_model = True
-
-    def broadcasts_buffers(self) -> bool:
-        return True
+def holds_common_model() -> bool:
+    return any(each.common_model.set_aside() for each in SUPERVISORS)
 
 
-class EngineOfDDP(Engine):
-    def route(self, transport: Transport) -> Route:
-        return RouteOfDDP(transport)
-
-
-def connect(gpu: SimulatedGPU) -> TorchTransport:
-    transport = TorchTransport(None, 60)
-    time_host_messages(gpu, transport, LATENCY)
-    vars(transport)["start_sum"] = lambda own: transport.start_gather(
-        own, own.new_empty(transport.size, len(own))
-    )  # so that it takes time too
-    return transport
-
-
-def train_script(cluster: Cluster, method: Method, is_supervised: bool) -> Run:
+def train_script(cluster: Cluster, method: Method, is_supervised: bool) -> Steps:
     gpu = cluster.gpu
     model = Model().to(DEVICE)
     inputs = torch.empty(8, 64, device=DEVICE)
-    inner = torch.optim.SGD(model.layers.parameters(), lr=0.01, momentum=0.9)
-    options = {"transport": cluster.by_node(), "engine": EngineOfDDP(inner), "broadcast": False}
+    inner = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+    options = {"transport": cluster.by_node(), "total_steps": 1000, "broadcast": False}
     optimizer = ConsensusOptimizer(inner, method, model=model, **options)
     job = PrefixedJob(Options("", method, 8, total_steps=1000, records=None))
-
-    def backward() -> None:
-        for parameter in model.parameters():
-            parameter.grad = torch.empty_like(parameter)
-        gpu.run(STEP, model.parameters(), [each.grad for each in model.parameters()])
-
-    leads = []
+    if is_supervised:
+        job.follow(optimizer, find_store=lambda: None)
 
     def passes() -> None:
-        leads.append(gpu.compute_stream.time - gpu.host.time)
+        assert holds_common_model() == (is_supervised and optimizer.clock > 0)
         model(inputs)
-        job.script.backward(backward)
-        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        with job.supervisors[optimizer]()._training_pass(True) if is_supervised else nullcontext():
+            for parameter in model.parameters():
+                parameter.grad = torch.empty_like(parameter)
+            gpu.run(STEP, model.parameters(), [each.grad for each in model.parameters()])
 
-    if is_supervised:
-        job.script.install()
-        job.follow(optimizer, partial(connect, gpu))
-        assert job.followers[optimizer]().supervisor is not None
-    else:
-        job.training.follow(optimizer)
-    steps = train(gpu, passes, [optimizer], warm_up=8, steps=STEPS)
-    return Run(steps, leads[-STEPS:])
+    steps = train(gpu, passes, [optimizer], warm_up=2 * PERIOD, steps=2 * PERIOD)
+    assert optimizer.method == method
+    assert not any(model.was_common)
+    job.forget_optimizers()
+    return steps
 
 
-def both_ways(_: int) -> dict[tuple[str, bool], Run]:
+def both_ways(_: int) -> dict[tuple[str, bool], Steps]:
     cluster = Cluster(SimulatedGPU())
-    NORMS.install()
-    vars(torch.cuda)["mem_get_info"] = lambda _: (1 << 36, 1 << 36)
-    warnings.filterwarnings("ignore", ".*identical gradients")  # the peers echo this rank
-    found = {
+    warnings.filterwarnings("ignore", ".*bitwise identical")  # the peers echo this rank
+    return {
         (name, is_supervised): train_script(cluster, method, is_supervised)
-        for is_supervised in (False, True)  # the hooks stay
+        for is_supervised in (False, True)
         for name, method in METHODS.items()
     }
-    report = Supervisor._report
-    with patched(Supervisor, _report=lambda self, waits: report(self, waits=True)):
-        found["awaited reports", True] = train_script(cluster, METHODS["streaming"], True)
-    return found
 
 
 @pytest.fixture(scope="module")
@@ -135,18 +85,17 @@ def runs() -> Any:
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_a_healthy_step_gains_no_host_wait(runs: Any, name: str) -> None:
+def test_only_the_two_steps_after_a_round_gain_a_host_wait(runs: Any, name: str) -> None:
+    """The first looks for pruned weights, and the second reads the checksum of the first."""
     before, now = runs[name, False], runs[name, True]
-    for kind in "host wait", "blocking copy", "NCCL call":
-        assert now.steps.counts(kind, "training") == before.steps.counts(kind, "training"), kind
-    assert not now.steps.races
-    assert now.steps.seconds < 1.01 * before.steps.seconds
-    assert lost_lead(before, now) < TOLERANCE
 
+    def gained(*kinds: str) -> list[int]:
+        def total(steps: Steps) -> Tensor:
+            return torch.tensor([steps.counts(kind, "training") for kind in kinds]).sum(0)
 
-def test_a_wait_for_the_thread_of_the_reports_would_be_found(runs: Any) -> None:
-    assert lost_lead(runs["streaming", False], runs["awaited reports", True]) > TOLERANCE
+        return (total(now) - total(before)).tolist()
 
-
-def lost_lead(before: Run, now: Run) -> float:
-    return max(then - lead for then, lead in zip(before.leads, now.leads, strict=True))
+    assert gained("host wait", "blocking copy") == [1, 1, 0, 0] * 2
+    assert not any(gained("NCCL call"))
+    assert not now.races
+    assert now.seconds < 1.02 * before.seconds

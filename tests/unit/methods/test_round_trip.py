@@ -53,14 +53,13 @@ def test_a_resumed_run_goes_on_with_the_round_in_flight(compress: str, saved_at:
 
 
 @pytest.mark.parametrize("written_at", [12, 13, 15])
-def test_a_write_survives_the_round_and_reaches_the_common_model_in_time(written_at: int) -> None:
+def test_a_write_survives_the_round_in_flight(written_at: int) -> None:
     run = Run(low_rank(share=0.125, round_trip=4)).train(written_at)
     run.optimizer.param_groups[0]["lr"] = 0.0
     for p in run.x:
         p.data.fill_(1.0)
-    run.train(run.optimizer.workers.keeper.common_values().age + 1)
+    assert (run.train(16).values() == 1).all()
     assert (run.reference() == 1).all()
-    assert (run.train(8).values() == 1).all()
 
 
 def test_long_rounds_hold_the_workers_together() -> None:
