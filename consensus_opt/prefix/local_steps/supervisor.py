@@ -224,7 +224,8 @@ class Supervisor:
     def _training_pass(self, is_backward: bool) -> Iterator[None]:
         if is_backward:
             self._begin_backward()
-        with self.common_model.training_pass(is_backward):
+        is_training = is_backward or _may_record_gradients()
+        with self.common_model.training_pass(is_backward) if is_training else nullcontext():
             yield
         if is_backward:
             self._has_gradients = self._finds_gradients()
@@ -348,6 +349,16 @@ class Supervisor:
         self.optimizer.set_method(self._job.options.method)
         self.common_model.release()
         self._passes.remove()
+
+
+def _may_record_gradients() -> bool:
+    """Tell a training pass from the evaluation of a script that does not call ``eval()``.
+
+    Reentrant checkpointing records them later. It runs inside an autograd function, which unlike
+    ``no_grad()`` turns off the forward mode too.
+    """
+    is_in_function = not (torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled())
+    return torch.is_grad_enabled() or is_in_function
 
 
 def _ranks_of_worker(workers: Workers) -> set[int]:
