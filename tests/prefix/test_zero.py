@@ -29,12 +29,6 @@ def run(name: str, folder: Path, options: str = "", ranks: int = 2) -> Lines:
     return lines_of(job.output)
 
 
-def with_method(name: str, folder: Path) -> Lines:
-    records = bytes(folder / f"{name}.jsonl").hex()
-    options = f"{AUTO},method={name.encode().hex()},total-steps=12,records={records}"
-    return run(name, folder, f"{options},keep-workers={bytes(folder / f'{name} workers').hex()}")
-
-
 def steps_in(file: Path) -> list[int]:
     return [json.loads(line)["step"] for line in file.read_text().splitlines()]
 
@@ -58,12 +52,14 @@ def quantized(folder: Path) -> Lines:
 
 @pytest.fixture(scope="module")
 def dppf(folder: Path) -> Lines:
-    return with_method("dppf", folder)
+    records, workers = (bytes(folder / name).hex() for name in ("dppf.jsonl", "dppf workers"))
+    options = f"{AUTO},method={b'dppf'.hex()},total-steps=12"
+    return run("dppf", folder, f"{options},records={records},keep-workers={workers}")
 
 
 @pytest.fixture(scope="module")
-def controlled_streaming(folder: Path) -> Lines:
-    return with_method("controlled_streaming", folder)
+def identical(folder: Path, dppf: Lines) -> Lines:
+    return run("identical", folder, AUTO)
 
 
 def test_adding_the_prefix_converts_and_leaves_no_files(folder: Path, quantized: Lines) -> None:
@@ -98,7 +94,7 @@ def test_stepping_aside_advises_flags(quantized: Lines) -> None:
 
 
 def test_dppf_continues_the_clock_of_either_kind_of_checkpoint(folder: Path, dppf: Lines) -> None:
-    for suffix in "", "_1", "_2", "_3", "_4", "_5":
+    for suffix in "", *(f"_{number}" for number in range(1, 8)):
         assert steps_in(folder / f"dppf{suffix}.jsonl") == [8, 12]
     assert links_in(folder / "dppf" / "2" / "last") == [1, 1]
 
@@ -106,7 +102,7 @@ def test_dppf_continues_the_clock_of_either_kind_of_checkpoint(folder: Path, dpp
 def test_dppf_keeps_whole_workers_at_each_stage_and_records_its_loss(
     folder: Path, dppf: Lines
 ) -> None:
-    for suffix in "", "_2", "_4":
+    for suffix in "", "_2", "_4", "_6":
         one, other = (each["1.weight"] for each in members(folder / f"dppf workers{suffix}"))
         assert one.shape == other.shape == (33, 8)
         assert (one != other).any()
@@ -116,23 +112,21 @@ def test_dppf_keeps_whole_workers_at_each_stage_and_records_its_loss(
 
 def test_a_block_keeps_its_method_and_gets_the_other_flags(folder: Path, dppf: Lines) -> None:
     assert "wins over --method" in dppf["block"]
-    assert steps_in(folder / "dppf_6.jsonl") == [5, 10]
+    assert steps_in(folder / "dppf_8.jsonl") == [5, 10]
 
 
-def test_streaming_resumes_and_ends_with_the_mean(
-    folder: Path, controlled_streaming: Lines
+def test_auto_resumes_from_the_mean_of_local_steps_and_takes_offloading(identical: Lines) -> None:
+    for name in *"0123", "offloading":
+        assert "Training starts" in identical[f"auto(link=30) {name}"]
+
+
+def test_streaming_selects_low_rank_gradients_where_the_engine_can_take_them(
+    identical: Lines,
 ) -> None:
-    said = controlled_streaming
-    assert all("with controlled_streaming" in said[f"plain {stage}"] for stage in "023")
-    assert min(steps_in(folder / "controlled_streaming_2.jsonl")) > 5
-
-
-@pytest.mark.parametrize("method", ["controlled_streaming", "dppf"])
-def test_all_ranks_evaluate_one_model_right_after_a_resume(
-    method: str, folder: Path, request: pytest.FixtureRequest
-) -> None:
-    request.getfixturevalue(method)
-    run(f"evaluation:{method}", folder, f"{AUTO},method={method.encode().hex()},total-steps=12")
+    assert "selects low_rank_gradients(" in identical["controlled_streaming 3"]
+    assert "with low_rank_gradients" in identical["controlled_streaming offloading"]
+    assert "low-rank gradients cannot serve sparse gradients" in identical["sparse"]
+    assert "with controlled_streaming" in identical["sparse"]
 
 
 def share_shards(first: Path, second: Path) -> None:

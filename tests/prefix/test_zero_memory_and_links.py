@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from consensus_opt import controlled_streaming, dppf, quantized_gradients
+from consensus_opt import auto, dppf, quantized_gradients
 from consensus_opt.integrations.deepspeed.checkpoints.identical_files import link_to_worker_0
 from consensus_opt.prefix.deepspeed.memory import Memory, TrainingState, choose
 
@@ -28,30 +28,35 @@ def test_the_state_follows_the_formulas_of_zero(stage: int, size: float) -> None
 
 @pytest.mark.parametrize(
     ("method", "gpu", "size"),
-    [(dppf(), 17e9, 1), (quantized_gradients(), 17e9, 2), (controlled_streaming(), 9e9, 4)],
+    [(quantized_gradients(), 23e9, 1), (auto(), 23e9, 2), (dppf(), 25e9, 1), (dppf(), 23e9, 2)],
 )
 def test_the_methods_buffers_count(method: Any, gpu: float, size: int) -> None:
     assert choose(billion_weights(3), Memory(gpu, 0), method, 8, 1, is_given=False).size == size
 
 
+def test_below_stage_3_each_rank_has_the_whole_common_model() -> None:
+    _, note = choose(billion_weights(2), Memory(80e9, 0), dppf(), 8, 2, is_given=True)
+    assert "from about 3.75 GB to 15 GB per GPU" in note
+
+
 def test_workers_grow_by_whole_nodes() -> None:
-    assert choose(billion_weights(3), Memory(3e9, 0), dppf(), 24, 4, is_given=False).size == 8
+    assert choose(billion_weights(3), Memory(4e9, 0), dppf(), 24, 4, is_given=False).size == 8
 
 
 def test_only_a_given_size_is_taken_although_nothing_fits() -> None:
     job = billion_weights(3), Memory(3e9, 0), dppf(), 8, 1
-    with pytest.raises(ValueError, match="would need 4 GB per GPU"):
+    with pytest.raises(ValueError, match="would need 6 GB per GPU"):
         choose(*job, is_given=False)
     size, note = choose(*job, is_given=True)
     assert size == 1
-    assert "from about 2 GB to 16 GB per GPU" in note
+    assert "from about 2 GB to 24 GB per GPU" in note
     assert "too little" in note
 
 
 def test_an_offloaded_optimizer_has_to_fit_main_memory() -> None:
     state = billion_weights(2, offload_optimizer={"device": "cpu"})
-    for host, size in (20e9, 1), (10e9, 2):
-        assert choose(state, Memory(3e9, host), dppf(), 8, 1, is_given=False).size == size
+    for host, size in (21e9, 1), (11e9, 2):
+        assert choose(state, Memory(7e9, host), dppf(), 8, 1, is_given=False).size == size
 
 
 def saved_by_two(folder: Path, other: float) -> Path:

@@ -8,6 +8,7 @@ import os
 import shutil
 import sys
 import warnings
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -32,6 +33,7 @@ class Setup(NamedTuple):
     is_bf16: bool = False
     is_node_local: bool = False
     has_batch_norm: bool = False
+    is_offloaded: bool = False
 
 
 MOMENTUM = partial(torch.optim.SGD, momentum=0.9)
@@ -45,6 +47,7 @@ SETUPS = {
     "amsgrad": Setup(2, partial(torch.optim.Adam, amsgrad=True)),
     "local": Setup(2, is_node_local=True),
 }
+OFFLOADED = Setup(2, is_offloaded=True), Setup(3, is_bf16=True, is_offloaded=True)
 
 
 def network(seed: int) -> nn.Module:
@@ -57,8 +60,13 @@ def network(seed: int) -> nn.Module:
 
 
 def make(setup: Setup, seed: int = 0, loaded: Any = None, **more: Any) -> Any:
+    zero: dict[str, Any] = {"stage": setup.stage, "reduce_bucket_size": 1000}
+    zero["stage3_param_persistence_threshold"] = 100  # all but one weight stay gathered
+    if setup.is_offloaded:
+        zero["offload_optimizer"] = {"device": "cpu"}
     config = ZERO | {
-        "zero_optimization": {"stage": setup.stage, "reduce_bucket_size": 1000},
+        "zero_optimization": zero,
+        "zero_force_ds_cpu_optimizer": False,
         "gradient_accumulation_steps": 2,
         "zero_allow_untested_optimizer": True,
         "bf16": {"enabled": setup.is_bf16},
@@ -85,7 +93,18 @@ def train(engine: Any, until: int) -> Any:
     return engine
 
 
+def own_weights() -> Any:
+    """Return a block with the worker's own weights; plain jobs import nothing of ours."""
+    supervisor = sys.modules.get("consensus_opt.prefix.local_steps.supervisor")
+    return supervisor.own_weights() if supervisor else nullcontext()
+
+
 def state_of(engine: Any) -> dict[str, Any]:
+    with own_weights():
+        return _state_of(engine)
+
+
+def _state_of(engine: Any) -> dict[str, Any]:
     """Return the whole state, as DeepSpeed's own functions gather it, unseen by the prefix."""
     optimizer = engine.basic_optimizer
     states = list(optimizer.state.values())
@@ -99,8 +118,7 @@ def state_of(engine: Any) -> dict[str, Any]:
         masters = [safe_get_full_fp32_param(each) for each in trained]
         moments = [safe_get_full_optimizer_state(each, key) for each in trained for key in keys]
     else:
-        with torch._C.DisableTorchFunctionSubclass():
-            masters = [each.clone() for each in trained]
+        masters = trained
         moments = [optimizer.state[each][key] for each in trained for key in keys]
     with deepspeed.zero.GatheredParameters(list(engine.module[0].parameters())):
         frozen = engine.module[0].weight.detach().clone()
@@ -128,7 +146,7 @@ def are_identical(engine: Any) -> bool:
 def evaluate(engine: Any) -> list[list[float]]:
     engine.eval()
     with torch.no_grad():
-        result = engine(torch.eye(8)).tolist()
+        result = engine(torch.eye(8, dtype=engine.get_data_types()[0])).tolist()
     engine.train()
     return result
 
@@ -137,6 +155,24 @@ def evaluates_alike(engine: Any) -> bool:
     """Tell whether all ranks get the same result from the same data."""
     first, *others = of_all_ranks(evaluate(engine))
     return all(each == first for each in others)
+
+
+def read(engine: Any) -> torch.Tensor:
+    """Return the trained weights as a script reads them."""
+    trained = [each for each in engine.parameters() if each.requires_grad]
+    with deepspeed.zero.GatheredParameters(trained):
+        return torch.cat([each.detach().flatten() for each in trained]).float()
+
+
+def assert_holds_mean(engine: Any) -> None:
+    """Require the mean of workers that differ; DPPF's push moves that a little."""
+    masters = torch.stack(of_all_ranks(state_of(engine)["masters"]))
+    weights = read(engine)
+    assert_equal(*of_all_ranks(weights)[:: dist.get_world_size() - 1])
+    dtype = engine.get_data_types()[0]
+    off = (weights - masters.mean(0).to(dtype)).norm()
+    assert off < 0.05 * (masters[0] - masters[-1]).norm()
+    assert evaluates_alike(engine)
 
 
 def place(job: str, name: str) -> Path:
@@ -231,8 +267,7 @@ def quantized() -> None:
     with simulated_memory(12_000):
         assert train(make(SETUPS["2"]), 1).seq_dp_world_size == 2
     case("offloading", RANK)
-    zero = {"stage": 2, "offload_optimizer": {"device": "cpu"}}
-    make(SETUPS["2"], zero_optimization=zero, zero_force_ds_cpu_optimizer=False)
+    make(Setup(2, is_offloaded=True))
     with_trainer("quantized", "plain/checkpoint-2", 4)
 
 
@@ -245,13 +280,13 @@ def simulated_memory(size: int) -> Any:
     return patch.object(memory, "main_memory", lambda: MainMemory(seen, seen))
 
 
-def local_steps(job: str) -> None:
+def dppf() -> None:
     """The job has ``--total-steps 12``."""
-    for name in "023":
+    for name in "0123":
         engine = train(resumed("plain", name), 7)
-        save(engine, place(job, name))
-        again = resumed(job, name, worker=RANK)
-        assert evaluates_alike(again)
+        save(engine, place("dppf", name))
+        again = resumed("dppf", name, worker=RANK)
+        assert_holds_mean(again)
         assert not are_identical(train(engine, 11))
         assert are_identical(train(engine, 12))
         train(again, 11)
@@ -260,10 +295,46 @@ def local_steps(job: str) -> None:
     engine = make(SETUPS["2"], consensus={"method": "local_sgd", "period": 5})
     assert not are_identical(train(engine, 11))
     assert are_identical(train(engine, 12))
-    for name in "0123" if job == "dppf" else "2":
+    for name in "0123":
         resume_with_torch(name)
-    if job == "dppf":
-        with_trainer(job, "plain/checkpoint-2", 12)
+    with_trainer("dppf", "plain/checkpoint-2", 12)
+    case("evaluation", RANK)
+    load_and_evaluate()
+    for setup in SETUPS["0"], SETUPS["3"]:
+        mask(setup)
+    for setup in *(SETUPS[name] for name in ("0", "1", "2", "3", "stateless")), *OFFLOADED:
+        compare_with_twin(setup)
+
+
+def compare_with_twin(setup: Setup, **options: Any) -> None:
+    """The model holds the mean of the latest round, and trains as one that the prefix ignores."""
+    from consensus_opt.integrations.autopatch import block
+
+    engine = make(setup)
+    with patch.object(block, "handler", None):
+        twin = make(setup, consensus={"method": "dppf", "total_steps": 12, **options})
+    assert_holds_mean(train(engine, 8))
+    of_round = evaluate(engine)
+    assert evaluate(train(engine, 10)) == of_round
+    for each in engine, train(train(twin, 8), 10):  # half of an accumulation
+        each.backward(each(torch.full((8, 8), RANK, dtype=each.get_data_types()[0])).sum())
+        each.step()
+    assert evaluate(engine) == of_round
+    assert_equal(state_of(train(engine, 11)), state_of(train(twin, 11)))
+    assert are_identical(train(engine, 12))
+
+
+def mask(setup: Setup) -> None:
+    """What the script writes after each step reaches the mean, and the worker's own weights."""
+    engine = make(setup)
+    weight = engine.module[1].weight
+    for step in range(1, 7):
+        train(engine, step)
+        with deepspeed.zero.GatheredParameters(weight, modifier_rank=0):
+            weight.data[0] = 0
+    assert not read(engine)[:8].any()
+    assert not state_of(engine)["masters"][:8].any()
+    assert not are_identical(engine)
 
 
 def resume_with_torch(name: str) -> None:
@@ -281,24 +352,51 @@ def resume_with_torch(name: str) -> None:
         assert are_identical(train(engine, 5))  # the twelfth step of the training
 
 
-def evaluation(job: str) -> None:
-    """The script evaluates what ``local_steps`` has saved, before it has taken any step."""
-    for name in "023":
-        assert evaluates_alike(resumed(job, name, worker=RANK))
+def load_and_evaluate() -> None:
     setup = Setup(2, has_batch_norm=True)
     engine = train(make(setup), 7)
-    engine.save_checkpoint(FOLDER / job / "BatchNorm")
+    engine.save_checkpoint(FOLDER / "dppf" / "BatchNorm")
     for each in make(setup, seed=1), train(engine, 10):  # a resume, and a return to the best model
-        each.load_checkpoint(FOLDER / job / "BatchNorm")
-        assert evaluates_alike(each)
+        each.load_checkpoint(FOLDER / "dppf" / "BatchNorm")
+        assert_holds_mean(each)
     of_mean = evaluate(train(engine, 12))
-    engine.save_checkpoint(FOLDER / job / "mean")
+    engine.save_checkpoint(FOLDER / "dppf" / "mean")
     for each in make(setup, seed=1), engine:
-        each.load_checkpoint(FOLDER / job / "mean")
+        each.load_checkpoint(FOLDER / "dppf" / "mean")
         assert evaluate(each) == of_mean
     engine = train(make(setup), 2)
-    deepspeed.utils.safe_get_full_fp32_param(engine.module[1].weight)  # so the job falls back
-    assert are_identical(train(engine, 10))
+    with pytest.raises(ValueError, match=r"reads DeepSpeed's master weights.*--method auto"):
+        deepspeed.utils.safe_get_full_fp32_param(engine.module[1].weight)
+
+
+def identical() -> None:
+    """Each method resumes from the mean of DPPF's workers, and keeps the workers identical."""
+    from consensus_opt.prefix import patches
+
+    for method, names in ("auto(link=30)", "0123"), ("controlled_streaming", "3"):
+        patches.start(f"replica-size=auto,method={method.encode().hex()}")
+        for name in names:
+            case(f"{method} {name}", RANK)
+            engine = make(SETUPS[name], seed=1)
+            saved = engine.load_checkpoint(place("dppf", name))[1]["states"]
+            mean = (saved[0]["masters"] + saved[1]["masters"]) / 2
+            torch.testing.assert_close(state_of(engine)["masters"], mean)
+            assert evaluates_alike(engine)
+            save(train(engine, 14), place(method, name))
+            assert are_identical(engine)
+            again = resumed(method, name)
+            assert_equal(state_of(train(again, 16)), state_of(train(engine, 16)))
+            deepspeed.utils.safe_get_full_fp32_param(engine.module[1].weight)
+        case(f"{method} offloading", RANK)
+        assert all(are_identical(train(make(setup), 8)) for setup in OFFLOADED)
+    case("sparse", RANK)
+    model = nn.Embedding(9, 4, sparse=True)
+    config = {"train_micro_batch_size_per_gpu": 1, "sparse_gradients": True}
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    engine = deepspeed.initialize(model=model, optimizer=optimizer, config=config)[0]
+    for _ in range(3):
+        engine.backward(engine(torch.tensor([RANK])).sum())
+        engine.step()
 
 
 def without_prefix() -> None:
@@ -318,6 +416,12 @@ def four_ranks() -> None:
         assert are_identical(engine)
         save(engine, place("pairs", name))
         resumed("pairs", name)
+    from consensus_opt.prefix import patches
+
+    patches.start(f"replica-size=2,method={b'dppf'.hex()},total-steps=12")
+    for name in "13":
+        case(f"DPPF {name}", RANK)
+        compare_with_twin(SETUPS[name], replica_size=2)
 
 
 if __name__ == "__main__":
@@ -328,6 +432,5 @@ if __name__ == "__main__":
         notices._LOGGED_OPTIMIZERS = sys.maxsize  # each case stands for a script
         patches.start(os.environ["PREFIX_OPTIONS"])
     deepspeed.init_distributed("gloo")
-    name, *arguments = sys.argv[-2].split(":")
-    globals().get(name, partial(local_steps, name))(*arguments)
+    globals()[sys.argv[-2]]()
     dist.barrier()

@@ -2,11 +2,11 @@
 
 from torch import Tensor, nn
 
-from consensus_opt.prefix.patches import job_of_process
+from consensus_opt.prefix.local_steps.supervisor import own_weights
 from tests.support.problems import flat
 
 
 def own(model: nn.Module) -> Tensor:
     """Return this worker's own parameters in one vector."""
-    with job_of_process().script.own_weights():
+    with own_weights():
         return flat(model)

@@ -19,6 +19,7 @@ from consensus_opt.prefix import streaming
 from consensus_opt.prefix.deepspeed.memory import choose_workers
 from consensus_opt.prefix.deepspeed.weights import weights_of
 from consensus_opt.prefix.job import PrefixedJob
+from consensus_opt.prefix.local_steps.weights import Weights
 from consensus_opt.prefix.notices import say_on_rank_0
 
 
@@ -92,10 +93,21 @@ def _obstacle(method: Method, arguments: dict[str, Any], config: dict[str, Any])
 def _follow(job: PrefixedJob, engine: Any) -> None:
     """Apply the job's options to an engine that has a method; collective."""
     optimizer = consensus_of(engine)
-    job.follow(optimizer, weights_of(engine, optimizer))
+    weights = weights_of(engine, optimizer)
+    job.follow(optimizer, weights)
     wrap(engine, "backward", job.losses.backward)
+    wrap(engine, "step", partial(_step, optimizer, weights))
     wrap(engine, "save_checkpoint", partial(_save, optimizer))
     wrap(engine, "load_checkpoint", partial(_load, optimizer))
+
+
+def _step(
+    optimizer: Any, weights: Weights, original: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    """A step that only accumulates would leave the worker's own persistent parameters in place."""
+    if optimizer.mean_model.set_aside() and not optimizer.inner.steps_next:
+        weights.release()
+    return original(*args, **kwargs)
 
 
 def _save(optimizer: Any, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

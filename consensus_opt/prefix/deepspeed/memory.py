@@ -1,15 +1,15 @@
 """Chooses workers whose ZeRO shards fit into memory, and says what that does to each rank.
 
-The estimate covers one engine's weights, gradients and optimizer, and the method's buffers, but
-no activations. It has to fit the smallest GPU. An offloaded optimizer, or a job on CPUs, has to fit
-the main memory that the ranks of a node share. If only a worker of all ranks fits, the job trains
-as without the prefix.
+The estimate covers one engine's weights, gradients and optimizer, the method's buffers and the
+common model, but no activations. It has to fit the smallest GPU. An offloaded optimizer, or a job
+on CPUs, has to fit the main memory that the ranks of a node share. If only a worker of all ranks
+fits, the job trains as without the prefix.
 """
 
 import math
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 import torch.distributed as dist
@@ -21,7 +21,9 @@ from consensus_opt.integrations.deepspeed import config as configuration
 from consensus_opt.integrations.deepspeed.library import all_gather, import_deepspeed
 from consensus_opt.integrations.deepspeed.needs import needs_of
 from consensus_opt.methods import Method
+from consensus_opt.prefix.local_steps.supervisor import has_common_model
 from consensus_opt.prefix.options import Options
+from consensus_opt.rounds.latest_mean import computes_mean
 from consensus_opt.rounds.monitoring.wording import size_of
 
 _FP32_BYTES = 4
@@ -45,6 +47,7 @@ class TrainingState:
     Attributes:
         stage: ZeRO's stage, from 1 to 3.
         weights: All weights, including the frozen ones.
+        trained: Those that are not frozen.
         masters: The trained weights in fp32.
         moments: The size of the optimizer's state, in multiples of ``masters``.
         is_offloaded: Whether the optimizer is in main memory, and the method's buffers with it.
@@ -52,6 +55,7 @@ class TrainingState:
 
     stage: int
     weights: int
+    trained: int
     gradients: int
     masters: int
     moments: float
@@ -67,11 +71,16 @@ class TrainingState:
         return cls(
             stage=configuration.zero_stage(config),
             weights=sum(_size(p) * min(width, p.element_size()) for p in model.parameters()),
+            trained=trained * width,
             gradients=trained * gradient_width,
             masters=trained * _FP32_BYTES,
             moments=_moments(optimizer, config),
             is_offloaded=configuration.offloads_optimizer(config),
         )
+
+    def with_common_model(self) -> TrainingState:
+        """Count the worker's own and the common values of each trained weight too."""
+        return replace(self, weights=self.weights + 2 * self.trained)
 
     def per_rank(self, shards: int, method_copies: float, has_gpu: bool) -> Memory:
         """Return what a rank holds if ZeRO shards over this many ranks."""
@@ -165,7 +174,10 @@ def choose(
     has_gpu = room.gpu > 0
     sizes = [each for each in range(size, world, size) if world % each == 0]
     copies = needs_of(method).copies
-    needs = {n: state.per_rank(n, copies(world // n), has_gpu) for n in sizes}
+    is_common = has_common_model(method) and not method.keeps_workers_identical
+    ours = state.with_common_model() if is_common else state
+    means = int(is_common and computes_mean(method))
+    needs = {n: ours.per_rank(n, copies(world // n) + means, has_gpu) for n in sizes}
     fitting = [each for each in sizes if needs[each].fits(room)]
     plain = state.per_rank(world, 0, has_gpu)
     available = _text(room if plain.host else room._replace(host=0))
