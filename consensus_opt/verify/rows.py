@@ -20,7 +20,6 @@ from consensus_opt.compression.gradients.low_rank import self_check as low_rank_
 from consensus_opt.compression.parameters import cpu_signs, self_check
 from consensus_opt.verify import (
     auto,
-    common_model,
     engines,
     gradients,
     local_steps,
@@ -111,28 +110,25 @@ def _between_ranks() -> Iterator[Row]:
     yield from _of_backend("Horovod", over_gloo, engines.horovod, needs_horovod)
 
     # These come last, because their patches stay.
-    without_method = unedited.train_without_method
-    for name, plain, needs in (
-        ("DDP", partial(without_method, kind=scripts.Script), needs_torch),
-        ("DeepSpeed", partial(zero.train, stage=2, is_unedited=True), needs_deepspeed),
-        ("Horovod", partial(without_method, kind=scripts.HorovodScript), needs_horovod),
-    ):
-        check = partial(gradients.check, train=plain, dtype=_FP32)
-        yield Row(f"consensus-opt run: {name}", {"fp32": check}, [*needs, _is_under_run])
-    for name, script, needs in (
-        ("DDP", scripts.Script, needs_torch),
-        ("FSDP2", scripts.FullyShardedScript, needs_torch),
-        ("DeepSpeed", scripts.DeepSpeedScript, needs_deepspeed),
-        ("Horovod", scripts.HorovodScript, needs_horovod),
-    ):
-        command: dict[str, Check] = {"the command": prefix.check_command}
-        trainings = {
-            f"controlled_streaming with {kind}": partial(unedited.check, kind=script, inner=inner)
-            for kind, inner in unedited.OPTIMIZERS.items()
-        }
-        looks = {"evaluations and exports": partial(common_model.check, kind=script)}
-        for title, checks in ("consensus-opt run --method", trainings), ("the common model", looks):
-            yield Row(f"{title}: {name}", command | checks, [*needs, _is_under_run])
+    command: dict[str, Check] = {"the command": prefix.check_command}
+    libraries = {
+        "DDP": (scripts.Script, [*needs_torch, _is_under_run]),
+        "FSDP2": (scripts.FullyShardedScript, [*needs_torch, _is_under_run]),
+        "DeepSpeed": (scripts.DeepSpeedScript, [*needs_deepspeed, _is_under_run]),
+        "Horovod": (scripts.HorovodScript, [*needs_horovod, _is_under_run]),
+    }
+    for name, (script, needs) in libraries.items():
+        in_fp32: Trainer = partial(unedited.train, kind=script)
+        if name == "DeepSpeed":
+            in_fp32 = partial(zero.train, stage=2, is_unedited=True)
+        if name != "FSDP2":
+            quantized = partial(gradients.check, train=in_fp32, dtype=_FP32)
+            yield Row(f"consensus-opt run: {name}", {"fp32": quantized}, needs)
+        checks = {**command, **_auto(name, in_fp32, needs).checks}
+        yield Row(f"consensus-opt run with auto: {name}", checks, needs, compiles=True)
+    for name, (script, needs) in libraries.items():
+        checks = command | {"training": partial(unedited.check_local_steps, kind=script)}
+        yield Row(f"consensus-opt run with local SGD: {name}", checks, needs)
 
 
 def _of_backend(name: str, train: Trainer, local: Trainer, needs: list[Check]) -> Iterator[Row]:

@@ -1,10 +1,9 @@
-"""Training scripts that do not know this package, for ``consensus-opt run --method``.
+"""Training scripts that do not know this package, for ``consensus-opt run``.
 
 Each has a loss scale, buffers and a checkpoint, as its library's manual shows them. None needs a
 shared file system. Their calls are collective, but see ``may_look_alone``.
 """
 
-import math
 import tempfile
 from contextlib import nullcontext
 from typing import Any
@@ -25,35 +24,21 @@ from consensus_opt.verify import engines, zero
 from consensus_opt.verify.job import VerifyJob
 from consensus_opt.verify.model import CPU, LOSS_SCALE, PASSES, Model, Task
 
-_WRITTEN_STEP = 7
 _FULL = dcp.StateDictOptions(full_state_dict=True)
 
 
 class ModelWithBuffers(Model):
-    """Also has the statistics of BatchNorm, which depend on the rank and the step.
-
-    An overflow spoils them too. Into ``table``, which is no statistic, each rank writes once.
-    """
-
-    table: Tensor
+    """Also has the statistics of BatchNorm, which depend on the rank and the step."""
 
     def __init__(self, task: Task, job: VerifyJob) -> None:
         super().__init__(task, job)
         self.norm = nn.BatchNorm1d(4, affine=False, device=job.device, dtype=task.dtype)
         inputs = torch.arange(8, device=job.device).view(2, 4) * (1 + job.rank / job.world.size)
         self._inputs = inputs.to(task.dtype)
-        self._rank = job.rank
-        self.register_buffer("table", self._inputs.new_zeros(4))
 
     def forward(self, step: int, number: int) -> Tensor:
-        self.norm(self._inputs + (math.inf if step in self._overflows else step))
-        if self.training and step == _WRITTEN_STEP:
-            self.table.fill_(1 + self._rank)
+        self.norm(self._inputs + step)
         return super().forward(step, number)
-
-    def statistics(self) -> Tensor:
-        """Return a copy of BatchNorm's buffers."""
-        return torch.cat([each.flatten().float() for each in self.norm.buffers()])
 
 
 class Script:
@@ -61,8 +46,7 @@ class Script:
 
     Attributes:
         module: What the script calls in place of the model.
-        inner: The optimizer that the script has constructed.
-        optimizer: What the script steps in place of that.
+        optimizer: What the script steps.
     """
 
     optimizer: Any
@@ -70,8 +54,6 @@ class Script:
     averages_first_step = True
     """Whether the prefix takes over only in the first step, after its gradients are averaged."""
     saves_all_workers = False
-    broadcasts_buffers = True
-    """Whether the library gives all ranks rank 0's buffers while they train."""
     may_look_alone = True
     """Whether one rank can evaluate and export the model without the others."""
 
@@ -85,26 +67,24 @@ class Script:
 
     def _distribute(self, task: Task) -> None:
         self.module = engines.in_ddp(self.model)
-        self.optimizer = self.inner = task.inner(self.model.parameters())
+        self.optimizer = task.inner(self.model.parameters())
 
-    def backward(self, step: int) -> None:
+    def step(self, step: int) -> None:
         engines.accumulate(self.module, self.optimizer, self._scaler, step)
+        self._update()
 
-    def update(self) -> None:
+    def _update(self) -> None:
         """Take the step, or skip it after an overflow."""
         self._scaler.step(self.optimizer)
         self._scaler.update()
 
-    def loss_scale(self) -> float:
-        return self._scaler.get_scale()
-
-    def evaluate(self, step: int) -> list[Tensor]:
-        """Return each layer's flattened weights, as a validation before this step sees them."""
+    def evaluate(self, step: int) -> Tensor:
+        """Return the flattened weights, as a validation before this step sees them."""
         self.model.eval()
         with torch.no_grad():
             self.model(step, 0)
         self.model.train()
-        return [seen[step].clone() for seen in self.model.history()]
+        return torch.cat([seen[step] for seen in self.model.history()])
 
     def export(self) -> dict[str, Tensor]:
         """Return a copy of the model's state dict."""
@@ -115,7 +95,7 @@ class Script:
 
     def save(self) -> Any:
         """Return what ``load`` needs."""
-        return from_rank_0(self._job, [each.state_dict() for each in self._saved])
+        return _from_rank_0(self._job, [each.state_dict() for each in self._saved])
 
     def load(self, checkpoint: Any) -> None:
         for each, state in zip(self._saved, checkpoint, strict=True):
@@ -128,21 +108,20 @@ class Script:
 class FullyShardedScript(Script):
     """Shards the model over all ranks with FSDP2, and saves full state dicts."""
 
-    broadcasts_buffers = False
     may_look_alone = False
 
     def _distribute(self, task: Task) -> None:
         mesh = init_device_mesh(self._job.device.type, (self._job.world.size,))
         for module in *self.model.layers, self.model:
             fully_shard(module, mesh=mesh)
-        self.optimizer = self.inner = task.inner(self.model.parameters())
+        self.optimizer = task.inner(self.model.parameters())
 
     def _state_dict(self) -> dict[str, Any]:
         return dcp.get_model_state_dict(self.model, options=_FULL)
 
     def save(self) -> Any:
         states = dcp.get_state_dict(self.model, self.optimizer, options=_FULL)
-        return from_rank_0(self._job, [*states, self._scaler.state_dict()])
+        return _from_rank_0(self._job, [*states, self._scaler.state_dict()])
 
     def load(self, checkpoint: Any) -> None:
         model, inner, scaler = checkpoint
@@ -160,20 +139,16 @@ class HorovodScript(Script):
     """Rank 0 loads the checkpoint, and Horovod broadcasts it."""
 
     averages_first_step = False
-    broadcasts_buffers = False
 
     def _distribute(self, task: Task) -> None:
-        self.inner = task.inner(self.model.parameters())
-        named = self.model.named_parameters()
-        self.optimizer = hvd.DistributedOptimizer(
-            self.inner, named, backward_passes_per_step=PASSES
-        )
+        inner, named = task.inner(self.model.parameters()), self.model.named_parameters()
+        self.optimizer = hvd.DistributedOptimizer(inner, named, backward_passes_per_step=PASSES)
         hvd.broadcast_parameters(self.model.state_dict(), root_rank=0)
 
-    def update(self) -> None:
+    def _update(self) -> None:
         self.optimizer.synchronize()
         with self.optimizer.skip_synchronize():
-            super().update()
+            super()._update()
 
     def load(self, checkpoint: Any) -> None:
         if self._job.rank == 0:
@@ -189,10 +164,9 @@ class DeepSpeedScript(Script):
     dtype = torch.float16
     averages_first_step = False
     saves_all_workers = True
-    broadcasts_buffers = False
 
     def _distribute(self, task: Task) -> None:
-        self.optimizer = self.inner = task.inner(self.model.parameters())
+        self.optimizer = task.inner(self.model.parameters())
         power = LOSS_SCALE.bit_length() - 1
         config = zero.config_for(task, stage=2, reduce_bucket_size=zero.SMALL_BUFFER) | {
             "fp16": {"enabled": True, "initial_scale_power": power, "hysteresis": 1},
@@ -202,20 +176,13 @@ class DeepSpeedScript(Script):
         # On a CPU, DeepSpeed asks for fast matrix products in fp16, of which this model has none.
         allowing_fp16 = patched(deepspeed.get_accelerator(), is_fp16_supported=lambda: True)
         with allowing_fp16 if self._job.device.type == "cpu" else nullcontext():
-            engine, *_ = deepspeed.initialize(model=self.model, optimizer=self.inner, config=config)
-        self.module = engine
+            made = deepspeed.initialize(model=self.model, optimizer=self.optimizer, config=config)
+        self.module = made[0]
 
-    def backward(self, step: int) -> None:
+    def step(self, step: int) -> None:
         for number in range(PASSES):
-            if number:
-                self.module.step()  # it only counts the pass
             self.module.backward(PASSES * self.module(step, number))
-
-    def update(self) -> None:
-        self.module.step()
-
-    def loss_scale(self) -> float:
-        return float(self.module.optimizer.loss_scale)
+            self.module.step()
 
     def save(self) -> Any:
         own = tempfile.TemporaryDirectory(prefix="consensus-opt-verify-")
@@ -235,6 +202,6 @@ class DeepSpeedScript(Script):
         self.module.destroy()
 
 
-def from_rank_0(job: VerifyJob, value: Any) -> Any:
+def _from_rank_0(job: VerifyJob, value: Any) -> Any:
     """Return what rank 0 would write with ``torch.save``, as each rank would load it."""
     return plain_values.all_gather(job.world.gather, value)[0]

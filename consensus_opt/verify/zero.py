@@ -45,7 +45,7 @@ def train(
     config = config_for(task, stage, **zero)
     if not is_unedited:
         config["consensus"] = {"method": task.method, "replica_size": job.replica_size}
-    with as_under_run(job) if is_unedited else nullcontext():
+    with as_under_run(job, task) if is_unedited else nullcontext():
         deepspeed = library.import_deepspeed()
         engine, *_ = deepspeed.initialize(model=model, optimizer=inner, config=config)
     for step in range(task.steps):

@@ -34,7 +34,7 @@ from tests.support.engines import closing_groups, wait_for_each_gather
 from tests.support.launchers import Checks, attempt, report
 from tests.support.problems import flat
 from tests.support.streamed import adamw
-from tests.support.vit import PERIOD, Images, loss_on, vit
+from tests.support.vit import PERIOD, STEPS, Images, loss_on, vit
 
 CHECKS = Checks(dropped_names=dropped_names.adapters)
 JOB_TIMEOUT = 4321
@@ -123,10 +123,10 @@ def zero_trainer(stage: int, ours: bool, folder: Path) -> dict[str, Any]:
             return self.optimizer
 
     class Reader(TrainerCallback):
-        """Reads the weight before the first round, as a callback for a moving average would."""
+        """Reads the weight after the first round, as a callback for a moving average would."""
 
         def on_step_end(self, args: Any, state: Any, *_: Any, model: Any, **kwargs: Any) -> None:
-            if state.global_step == PERIOD - 1:
+            if state.global_step == PERIOD + 1:
                 with import_module("deepspeed").zero.GatheredParameters(model.head.weight):
                     model.head.seen["read"] = model.head.weight.detach().clone()
 
@@ -214,6 +214,7 @@ def zero_other_blocks(folder: Path) -> dict[str, Any]:
         "unread": without_deepspeed(),
         "none": train(Trainer, None),
         "disabled": train(Trainer, BLOCK | {"enabled": False}),
+        "streaming": train(Trainer, {"method": "controlled_streaming", **PAIRS}),
         "no method": attempt(lambda: train(ConsensusTrainer, None))[1],
         "two methods": attempt(lambda: train(ConsensusTrainer, BLOCK, **OURS))[1],
     }
@@ -241,7 +242,8 @@ def streams(method: Method, name: str, folder: Path) -> dict[str, Any]:
         model, made, betas = Net(), [], set()
         model.optimizers = lambda trained: made.extend(adamw(trained)) or made
         model.register_forward_hook(lambda *_: betas.add(made[0].param_groups[0]["betas"]))
-        return LOOPS[name](model, *given, method=method, consensus=PAIRS) | {"betas": betas}
+        options = PAIRS | {"total_steps": STEPS}
+        return LOOPS[name](model, *given, method=method, consensus=options) | {"betas": betas}
 
     return {"whole": loop(folder), "again": loop(folder / "again", str(folder / SAVED))}
 
@@ -288,11 +290,12 @@ def quantized_vit(folder: Path) -> dict[str, Any]:
 
 
 def zero_lora(stage: int, folder: Path) -> dict[str, Any]:
-    """Adapters in bf16, by ``streaming`` with Trainer's own AdamW."""
+    """Adapters in bf16, by DPPF with Trainer's own AdamW."""
     from peft import LoraConfig, get_peft_model
 
     def train(place: Path, resume: str | None = None) -> Any:
-        file = config(folder, stage, {"method": "streaming", **PAIRS}, bf16={"enabled": "auto"})
+        block = {"method": "dppf", "period": PERIOD, **PAIRS}
+        file = config(folder, stage, block, bf16={"enabled": "auto"})
         given = arguments(place, deepspeed=file, bf16=True, gradient_accumulation_steps=1)
         torch.manual_seed(0)
         model = get_peft_model(Layered(), LoraConfig(r=2, target_modules=["layer"]))
@@ -327,8 +330,12 @@ def zero_lightning(folder: Path) -> None:
         strategy._setup_model_and_optimizer(model, sgd(model)[0])
 
 
-CHECKS.update({f"streams_{name}": partial(streams, streaming(2), name) for name in LOOPS})
-CHECKS.update({f"one_bit_{name}": partial(streams, controlled_streaming(), name) for name in LOOPS})
+STREAMED = {
+    "streams": streaming(2, topology="ring"),
+    "one_bit": controlled_streaming(topology="ring"),
+    "low_rank": controlled_streaming(),
+}
+CHECKS.update({f"{k}_{n}": partial(streams, STREAMED[k], n) for k in STREAMED for n in LOOPS})
 CHECKS.update({f"quantized_{n}_{s}": partial(quantized, n, s) for n in LOOPS for s in (1, 2)})
 CHECKS.update({f"node_{name}": partial(by_node, name) for name in LOOPS})
 CHECKS.update({f"zero_lora_{stage}": partial(zero_lora, stage) for stage in (2, 3)})

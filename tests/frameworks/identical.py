@@ -16,6 +16,7 @@ from consensus_opt.integrations.accelerate import Accelerator
 from consensus_opt.integrations.huggingface import ConsensusTrainer
 from consensus_opt.integrations.lightning import ConsensusStrategy
 from tests.frameworks.loops import BATCH, LOOPS, SAVED, Module, Net, arguments, data, sgd
+from tests.frameworks.unedited import from_local_steps
 from tests.support.launchers import Checks
 from tests.support.problems import flat, loss_of, mlp
 
@@ -77,6 +78,11 @@ def released_residuals(folder: Path) -> dict[str, Any]:
         again = loop(Net(), folder / f"{name} again", saved, method=method)
         found[name] = again, loop(Net(), folder / name, method=method)
     return found
+
+
+@CHECKS.add
+def released_local_steps(folder: Path) -> dict[str, Any]:
+    return from_local_steps(folder, method="controlled_streaming")
 
 
 @contextmanager

@@ -70,6 +70,14 @@ def assert_resumed(again: Any, whole: Any, atol: float = 0.0) -> None:
     torch.testing.assert_close(again["weights"], rest, rtol=0, atol=atol)
 
 
+def assert_go_on_from_the_mean(ranks: list[Any]) -> None:
+    """Each rank has the saved mean and the weights of its passes, which are those of rank 0."""
+    for mean, weights in ranks:
+        assert len(weights) == (STEPS - HALF) * ACCUMULATE
+        assert torch.equal(weights[0], mean)
+        torch.testing.assert_close(weights, ranks[0][1], rtol=0, atol=0)
+
+
 def results(job: dict[str, list[Any]], name: str) -> list[Any]:
     """Return what each rank saw in a check; fail with the traceback where it raised."""
     failed = [f"rank {m}: {text}" for m, (passed, text) in enumerate(job[name]) if not passed]

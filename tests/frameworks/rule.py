@@ -1,6 +1,7 @@
 """Checks of ``worker.py``'s job: our classes keep the prefix's rule, and their own arguments."""
 
 import warnings
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -23,13 +24,13 @@ from tests.frameworks.loops import BATCH, LOOPS, SAVED, Net, data, saved_weight,
 from tests.support.launchers import Checks
 from tests.support.own_weights import own
 from tests.support.problems import loss_of, mlp
-from tests.support.vit import PERIOD
+from tests.support.vit import HALF, PERIOD
 
 CHECKS = Checks()
 
 
 def rule(name: str, folder: Path) -> dict[str, Any]:
-    """After each step the script masks a row. After the third it reads, first on rank 0 alone."""
+    """After each step the script masks a row. After the third it reads, on rank 0 first."""
     model, seen = Net(), {}
 
     class Script(torch.optim.lr_scheduler.LambdaLR):
@@ -38,6 +39,8 @@ def rule(name: str, folder: Path) -> dict[str, Any]:
         def step(self, *args: Any) -> None:
             super().step(*args)
             model.head.weight.data[0] = 0
+            if self.last_epoch == 2:
+                seen["mean"] = own(model.head).view(3, 5)
             if self.last_epoch != 3:
                 return
             with others_wait() as is_first:
@@ -52,33 +55,47 @@ def rule(name: str, folder: Path) -> dict[str, Any]:
         return optimizer, Script(optimizer, lambda step: 1.0)
 
     model.optimizers = optimizers
-    LOOPS[name](model, folder, method=local_sgd(5))
+    LOOPS[name](model, folder, method=local_sgd(2))
     return seen
 
 
 CHECKS.update({f"rule_{name}": partial(rule, name) for name in LOOPS})
 
 
-@CHECKS.add
-def falls_back(folder: Path) -> tuple[str, Tensor]:
-    """Each rank writes other values after its steps; return the last method and weights."""
-    accelerator, model = Accelerator(cpu=True, method=local_sgd(99)), mlp(0)
+def train_with(habit: Callable[[nn.Module], object]) -> tuple[str, Tensor]:
+    """Follow a habit after each step; return the last method and weights."""
+    accelerator, model = Accelerator(cpu=True, method=local_sgd(4)), mlp(0)
     called, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1))
-    for step in range(40):
+    for step in range(21):
         optimizer.zero_grad()
         accelerator.backward(loss_of(called, dist.get_rank(), step))
         optimizer.step()
-        if step < 2:
-            model[0].weight.data.add_(dist.get_rank())
+        habit(model)
     return optimizer.method.name, own(model)
 
 
 @CHECKS.add
+def falls_back(folder: Path) -> tuple[str, Tensor]:
+    return train_with(nn.Module.eval)
+
+
+@CHECKS.add
+def refused(folder: Path) -> str:
+    with pytest.raises(ValueError, match="cannot go on") as raised:
+        train_with(lambda model: model[0].weight.data.add_(0.1 * dist.get_rank()))
+    return str(raised.value)
+
+
+@CHECKS.add
 def gossip(folder: Path) -> dict[str, Any]:
-    """It has no common model, and needs no ``total_steps``."""
+    """Its mean is renewed too rarely for a script that does not tell its length."""
     found = {}
     for name, loop in LOOPS.items():
         train = partial(loop, method=gossip_sgd("ring", period=PERIOD))
+        if name == "accelerate":
+            with pytest.raises(ValueError, match=r'Write consensus=\{"total_steps": N\}'):
+                train(Net(), folder / name)
+            train = partial(train, consensus={"total_steps": 2 * HALF})
         whole = train(Net(), folder / name)
         dist.barrier()
         again = train(Net(), folder / "again", str(folder / name / SAVED))

@@ -172,7 +172,7 @@ class Job:
 def other_saves(folder: Path) -> dict[str, Any]:
     """Plain Accelerate saves over the workers; then one worker's file is of an earlier save."""
     found: dict[str, Any] = {}
-    apart = local_sgd(99)
+    apart = local_sgd(16)
     for name, method in ("local steps", apart), ("quantized", "quantized_gradients"):
         Job(method).save_after(2, folder / name)
         plain = Job()

@@ -35,7 +35,7 @@ def four(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> dict[str, list[Any]]:
     checks = [*FRAMEWORKS, "one_trainer", *(f"streams_{n}" for n in FRAMEWORKS)]
-    checks += [f"{kind}_{name}" for kind in ("node", "one_bit") for name in FRAMEWORKS]
+    checks += [f"{kind}_{n}" for kind in ("node", "one_bit", "low_rank") for n in FRAMEWORKS]
     checks += ["dropped_names", *(f"quantized_{name}_{size}" for name, size in QUANTIZED)]
     checks += ["quantized_vit"]
     checks += ["zero_dropped_names", "zero_quantized"]
@@ -70,7 +70,7 @@ def test_each_worker_has_one_file_and_its_size_divides_the_ranks(four: Any, name
 @pytest.mark.parametrize("name", FRAMEWORKS)
 @needs("node_{name}")
 def test_a_node_is_a_worker_whose_groups_have_the_jobs_timeout(four: Any, name: str) -> None:
-    sizes = (4, 1) if name == "lightning" else (2, 4)  # the guarantees reach all ranks
+    sizes = (4, 1) if name == "lightning" else (2,)
     assert results(four, f"node_{name}") == [{(size, 1.0) for size in sizes}] * 4
 
 
@@ -79,11 +79,8 @@ def test_a_node_is_a_worker_whose_groups_have_the_jobs_timeout(four: Any, name: 
 @needs("zero_trainer_{way}")
 def test_trainer_keeps_the_rule_rotates_and_ends_with_the_best_mean(four: Any, way: str) -> None:
     ranks = results(four, f"zero_trainer_{way}")
-    own = torch.stack([rank["whole"]["weights"][(PERIOD - 1) * ACCUMULATE] for rank in ranks])
     for rank in ranks:
-        assert torch.equal(rank["whole"]["read"], ranks[0]["whole"]["read"])
-        off, apart = ((each - own.mean(0)).norm() for each in (rank["whole"]["read"], own[0]))
-        assert off < apart / 2  # it is fetched in four bits
+        assert torch.equal(rank["whole"]["read"], ranks[0]["whole"]["weights"][PERIOD * ACCUMULATE])
         best, _, at_the_end = rank["whole"]["evaluated"]
         torch.testing.assert_close([at_the_end, *rank["exported"]], [best] * 3)
         assert rank["kept"] == [f"checkpoint-{HALF}"]
@@ -106,6 +103,7 @@ def test_without_the_block_trainer_is_left_alone_and_ours_needs_one_method(four:
     for rank in ranks:
         assert rank["none"][0] == "Trainer"
         assert all(torch.equal(rank[key][1], ranks[0]["none"][1]) for key in ("none", "disabled"))
+        assert torch.equal(rank["streaming"][1], ranks[0]["streaming"][1])
         assert "block is not read" in rank["unread"]
         assert "TypeError: there is no method" in rank["no method"]
         assert "describe the method in only one of the two places" in rank["two methods"]
@@ -113,7 +111,7 @@ def test_without_the_block_trainer_is_left_alone_and_ours_needs_one_method(four:
 
 @pytest.mark.parametrize("name", FRAMEWORKS)
 @needs("streams_{name}")
-def test_streaming_translates_adamw_and_resumes(four: Any, name: str) -> None:
+def test_streaming_over_a_graph_translates_adamw_and_resumes(four: Any, name: str) -> None:
     ranks = results(four, f"streams_{name}")
     assert_streaming([rank["whole"] for rank in ranks], replica_size=2)
     for rank in ranks:
@@ -128,13 +126,24 @@ def test_the_forward_pass_runs_outside_the_step_of_streaming(four: Any, name: st
 
 @pytest.mark.parametrize("name", FRAMEWORKS)
 @needs("one_bit_{name}")
-def test_controlled_streaming_evaluates_the_mean_and_resumes(four: Any, name: str) -> None:
+def test_one_bit_over_a_graph_evaluates_the_mean_and_resumes(four: Any, name: str) -> None:
     ranks = results(four, f"one_bit_{name}")
     own = torch.stack([rank["whole"]["weights"][HALF * ACCUMULATE] for rank in ranks])
     assert torch.equal(own[0], own[1])
     assert (own[0] - own[2]).abs().max() > 1e-3
     for rank in ranks:
         torch.testing.assert_close(rank["whole"]["evaluated"][0], own.mean(0))
+        assert_resumed(rank["again"], rank["whole"])
+
+
+@pytest.mark.parametrize("name", FRAMEWORKS)
+@needs("low_rank_{name}")
+def test_the_name_of_streaming_keeps_the_workers_identical(four: Any, name: str) -> None:
+    ranks = results(four, f"low_rank_{name}")
+    for rank in ranks:
+        evaluated = rank["whole"]["evaluated"], ranks[0]["whole"]["evaluated"]
+        torch.testing.assert_close(*evaluated, rtol=0, atol=0)
+        assert torch.equal(rank["whole"]["weights"][-1], ranks[0]["whole"]["weights"][-1])
         assert_resumed(rank["again"], rank["whole"])
 
 

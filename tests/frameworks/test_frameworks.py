@@ -17,7 +17,13 @@ from torch import Tensor
 
 from benchmarks.common import launchers
 from consensus_opt import ConsensusOptimizer, local_sgd
-from tests.frameworks.oracle import ACCUMULATE, assert_local_sgd, assert_resumed, results
+from tests.frameworks.oracle import (
+    ACCUMULATE,
+    assert_go_on_from_the_mean,
+    assert_local_sgd,
+    assert_resumed,
+    results,
+)
 from tests.support.harness import error_of
 from tests.support.launchers import launch
 from tests.support.preload import FRESH_RANK_0
@@ -34,6 +40,7 @@ CHECKS = (
     "rule_accelerate",
     "rule_lightning",
     "falls_back",
+    "refused",
     "gossip",
     "same_batches",
     "toggled_optimizers",
@@ -56,6 +63,7 @@ CHECKS = (
     "layers_reset_after_ddp",
     "own_tensors_stay",
     "released_residuals",
+    "released_local_steps",
     "rank_0_saves_alone",
     "rank_0_exports_alone",
 )
@@ -150,6 +158,12 @@ def test_with_identical_workers_rank_0_may_save_alone_over_older_files(two: Resu
 def test_quantized_gradients_resume_from_a_checkpoint_of_0_4_0(two: Results, name: str) -> None:
     for rank in results(two, "released_residuals"):
         assert_resumed(*rank[name], atol=1e-6)
+
+
+@pytest.mark.parametrize("name", FRAMEWORKS)
+@needs("released_local_steps")
+def test_streaming_resumes_from_the_mean_of_local_steps_of_0_8_0(two: Results, name: str) -> None:
+    assert_go_on_from_the_mean([rank[name] for rank in results(two, "released_local_steps")])
 
 
 @needs("same_batches")
@@ -303,22 +317,27 @@ def test_accelerate_saves_the_mean_once_and_each_workers_own(two: Results) -> No
 @needs("rule_{name}")
 def test_each_class_follows_the_rule_of_the_prefix(two: Results, name: str) -> None:
     first, second = results(two, f"rule_{name}")
-    mean, apart = (first["own"] + second["own"]) / 2, (first["own"] - second["own"]).norm()
-    assert apart > 0.01
+    assert (first["own"] - second["own"]).norm() > 0.01
+    for read in first["read"], second["read"], first["read alone"]:
+        torch.testing.assert_close(read, first["mean"], rtol=0, atol=1e-7)
     assert same(first["read"], second["read"])
-    for read in first["read"], first["read alone"]:
-        assert (read - mean).norm() < 0.1 * apart
     for rank in first, second:
         assert not rank["own"][0].any()  # the script's mask
         assert not rank["read"][0].any()
-        assert rank["rounds"] == 0
+        assert rank["rounds"] == 1
 
 
 @needs("falls_back")
-def test_a_script_that_breaks_the_rule_falls_back_on_identical_workers(two: Results) -> None:
+def test_a_script_that_trains_in_eval_mode_falls_back_on_identical_workers(two: Results) -> None:
     first, second = results(two, "falls_back")
     assert first[0] == second[0] == "quantized_gradients"
     assert same(first[1], second[1])
+
+
+@needs("refused")
+def test_a_script_whose_ranks_keep_writing_other_weights_is_refused(two: Results) -> None:
+    for error in results(two, "refused"):
+        assert "keeps changing the weights differently" in error
 
 
 @pytest.mark.parametrize("name", FRAMEWORKS)

@@ -6,13 +6,13 @@ from typing import Any
 import pytest
 import torch
 
-from tests.frameworks.oracle import ACCUMULATE, assert_resumed
+from tests.frameworks.oracle import ACCUMULATE, assert_go_on_from_the_mean, assert_resumed
 from tests.prefix import RUN
 from tests.prefix.test_launchers import BIN, output_of
-from tests.support.vit import HALF
+from tests.support.vit import HALF, STEPS
 
 FRAMEWORKS = ["trainer", "accelerate", "lightning"]
-METHODS = ["quantized_gradients", "controlled_streaming"]
+METHODS = {"auto": "auto(link=3)", "dppf": "dppf(2, alpha=0.3, lam=0.01)"}
 
 
 @pytest.fixture(scope="module", params=METHODS)
@@ -20,9 +20,10 @@ def job(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
     """Return whether the workers differ, the job's folder, and what each rank has found."""
     folder = tmp_path_factory.mktemp("unedited")
     launcher = BIN / "torchrun", "--standalone", "--nproc-per-node", 2
-    output_of(*RUN, f"--method={request.param}", *launcher, "-m", f"{__package__}.unedited", folder)
+    options = f"--method={METHODS[request.param]}", f"--total-steps={STEPS}"
+    output_of(*RUN, *options, *launcher, "-m", f"{__package__}.unedited", folder, request.param)
     ranks = [torch.load(folder / f"{rank}.pt") for rank in range(2)]
-    return request.param != "quantized_gradients", folder, ranks
+    return request.param == "dppf", folder, ranks
 
 
 @pytest.mark.parametrize("name", FRAMEWORKS)
@@ -48,6 +49,12 @@ def test_without_one_file_all_workers_resume_from_the_common_model(job: Any, nam
 def test_weights_that_the_user_has_replaced_win_over_the_workers_files(job: Any) -> None:
     for rank in job[2]:
         assert torch.equal(rank["edited"]["weights"][0], torch.ones(3, 5))
+
+
+@pytest.mark.parametrize("job", ["auto"], indirect=True)
+def test_auto_resumes_from_the_mean_of_local_steps_of_0_8_0(job: Any) -> None:
+    for name in FRAMEWORKS:
+        assert_go_on_from_the_mean([rank["released"][name] for rank in job[2]])
 
 
 def test_no_file_needs_the_package(job: Any) -> None:

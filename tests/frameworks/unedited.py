@@ -1,4 +1,4 @@
-"""The loops with the frameworks' own classes, for ``consensus-opt run``; it takes a folder."""
+"""The loops with the frameworks' own classes, for the prefix; arguments: FOLDER METHOD."""
 
 import shutil
 import sys
@@ -14,10 +14,10 @@ from tests.frameworks.loops import LOOPS, SAVED, Net, saved_weight
 from tests.support.streamed import adamw
 
 
-def train(name: str, folder: Path, resume: Path | None = None) -> Any:
+def train(name: str, folder: Path, resume: Path | None = None, **ours: Any) -> Any:
     model = Net()
     model.optimizers = adamw
-    seen = LOOPS[name](model, folder, resume and str(resume))
+    seen = LOOPS[name](model, folder, resume and str(resume), **ours)
     dist.barrier()
     return seen
 
@@ -47,8 +47,22 @@ def edited(folder: Path) -> Any:
     return train("trainer", folder / "again", folder / SAVED)
 
 
+def from_local_steps(folder: Path, **ours: Any) -> dict[str, Any]:
+    """Resume what ``train`` has saved in release 0.8.0, under ``--method "auto(link=30)"``."""
+    if dist.get_rank() == 0:
+        shutil.unpack_archive(Path(__file__).with_name("0.8.0.tar.xz"), folder / "0.8.0")
+    dist.barrier()
+    found = {}
+    for name in LOOPS:
+        saved = folder / "0.8.0" / name / SAVED
+        found[name] = saved_weight(saved), train(name, folder / name, saved, **ours)["weights"]
+    return found
+
+
 if __name__ == "__main__":
     dist.init_process_group("gloo")
     found = {name: resumes(name, Path(sys.argv[1], name)) for name in LOOPS}
     found["edited"] = edited(Path(sys.argv[1], "edited"))
+    if sys.argv[2] == "auto":
+        found["released"] = from_local_steps(Path(sys.argv[1], "released"))
     torch.save(found, Path(sys.argv[1], f"{dist.get_rank()}.pt"))

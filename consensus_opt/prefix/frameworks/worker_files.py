@@ -4,7 +4,7 @@ The framework saves the common model and worker 0's optimizer. With local steps,
 holds its own. Frozen tensors are left out: the framework's checkpoint or the base model has them.
 Unless all workers find their file of the same save (``marks.py``), all start from the common model.
 
-With quantized gradients a file adds only a rank's residuals and buffers. It is written and read
+With identical workers a file adds only a rank's residuals and buffers. It is written and read
 without any message, and may be missing: a script may save or load on rank 0 alone.
 """
 
@@ -24,7 +24,7 @@ from consensus_opt.prefix.ddp import PrefixedHook, holding
 from consensus_opt.prefix.frameworks import marks
 from consensus_opt.prefix.hidden_optimizer import STEPS
 from consensus_opt.prefix.job import PrefixedJob
-from consensus_opt.prefix.local_steps.supervisor import own_weights
+from consensus_opt.prefix.local_steps.supervisor import has_common_model, own_weights
 from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.transports import SoloTransport, Transport
 from consensus_opt.transports.raise_on_all_ranks import raise_on_all_ranks
@@ -127,9 +127,8 @@ class Worker:
         """Add all parts to the marks in ``state``, and write it. If collective, all fail alike."""
         writers = self._peers() if is_collective else SoloTransport()
         models = list(self._models.values())
-        is_gossip = any(each.method.topology is not None for each in self._differing)
-        reads_common_model = dist.get_rank() == 0 or not (state or is_gossip)
-        if reads_common_model:
+        is_common = all(has_common_model(each.method) for each in self._differing)
+        if dist.get_rank() == 0 or (is_common and not state):
             state |= marks.of_weights(models)
         with own_weights():
             state |= {key: self._of_model(each) for key, each in self._models.items()}

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LambdaLR
 
 from consensus_opt import ConsensusOptimizer, checkpoint
-from consensus_opt.prefix.patches import job_of_process
+from consensus_opt.prefix.local_steps.supervisor import own_weights
 from tests.differential.changes.plans import METHODS, MOMENTUM, STEPS, Plan, flat, rate
 from tests.support.problems import batch, loss_of, mlp
 
@@ -268,8 +268,13 @@ class Framework(Training):
         consensus["total_steps"] = STEPS + 1  # the last step would average the workers
         return {"method": self.method, "consensus": consensus}
 
+    def before_step(self, step: int, save: Callable[[], None] = lambda: None) -> None:
+        if step == 0:  # in the constructor, the names of streaming select low-rank gradients
+            self.optimizer.set_method(self.method)
+        super().before_step(step, save)
+
     def values(self) -> Tensor:
-        with job_of_process().script.own_weights():
+        with own_weights():
             return super().values()
 
 

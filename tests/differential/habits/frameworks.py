@@ -55,7 +55,7 @@ class Task(nn.Module):
     def before_update(self) -> None:
         """Drop gradients that are not finite, and let all ranks meet to log it."""
         is_finite = all(each.grad.isfinite().all() for each in self.parameters())
-        self.outcome.decisions.append((is_finite, self.passes))
+        self.outcome.updates.append((is_finite, self.passes))
         if not is_finite:
             self.zero_grad()
             dist.barrier()

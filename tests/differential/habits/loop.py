@@ -9,14 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from tests.differential.habits.libraries import DDP, Accelerate, Library
-from tests.differential.habits.scripts import (
-    FALLBACKS,
-    INTERVAL,
-    STEPS,
-    VALIDATION,
-    Outcome,
-    training_loss,
-)
+from tests.differential.habits.scripts import INTERVAL, STEPS, VALIDATION, Outcome, training_loss
 
 LEAST_GAIN = 0.01
 """A script that stops early does so when its validation loss falls by less."""
@@ -55,8 +48,8 @@ class Loop:
                     return
                 library.backward(loss)
         has_updated = library.update()
-        self.outcome.decisions.append((has_updated, step, *library.scheduler.get_last_lr()))
-        if step % 5 == 4 and self.script.update not in FALLBACKS:
+        self.outcome.updates.append((has_updated, step, *library.scheduler.get_last_lr()))
+        if step % 5 == 4:
             self.outcome.decisions.append(("reads", library.weight().sum().item()))
         if self.script.extra == "clamp":
             library.own.clamp()

@@ -5,7 +5,7 @@ Nothing in this file, in ``libraries.py``, ``loop.py`` or ``frameworks.py`` impo
 
 import random
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -19,7 +19,8 @@ BAD_STEPS = {0: 3, 13: 1, 14: 1, 35: 2}
 """The batches that are not finite, each with the rank that has it."""
 LATE = 21
 """From this batch on, the habits that are called late set in."""
-METHODS = "controlled_streaming", "dppf(4, lam=0.01)", "controlled_streaming", "local_sgd(3)"
+AUTO = "auto(link=30)"
+METHODS = AUTO, "dppf(4, lam=0.01)", "auto(link=3)", "local_sgd(3)"
 _WIDTH = 12
 
 
@@ -42,7 +43,7 @@ class Script:
         passes: The backward passes of a step.
     """
 
-    method: str = "controlled_streaming"
+    method: str = AUTO
     replica_size: int = 1
     evaluator: str = "all"
     evaluation: str = "no_grad"
@@ -54,6 +55,17 @@ class Script:
     extra: str = "nothing"
     goes_back: bool = False
     passes: int = 1
+
+    @property
+    def has_local_steps(self) -> bool:
+        return not self.method.startswith("auto")
+
+    @property
+    def skips_alone(self) -> bool:
+        """Whether a worker with gradients of its own leaves out steps that the others take."""
+        falls_back_at_once = self.update in FALLBACKS and not self.update.endswith("late")
+        has_own_norm = self.has_local_steps and not falls_back_at_once
+        return has_own_norm and self.guard == "norm" and self.bad_batch != "nothing"
 
 
 FALLBACKS = "shares work", "shares work late", "master copies", "join"
@@ -120,7 +132,10 @@ def draw(engine: str, seed: int) -> Script:
         habits |= {"evaluator": "rank 0", "bad_batch": "nothing", "extra": "nothing", "passes": 1}
     if habits["evaluator"] == "rank 0":
         habits["goes_back"] = False
-    return Script(**habits)
+    script = Script(**habits)
+    # Its ranks would wait for each other at a barrier, where the watchdog ends all scripts of a job.
+    would_end_job = script.skips_alone and script.evaluator != "rank 0"
+    return replace(script, method=AUTO) if would_end_job else script
 
 
 @dataclass
@@ -129,7 +144,8 @@ class Outcome:
 
     Attributes:
         results: Its validation losses.
-        decisions: Its skips, saves and stops, and the learning rate of each update.
+        decisions: Its saves and stops, and what it has read.
+        updates: For each step whether it has updated the weights, and the learning rate.
         best: The validation loss of its best model, at that time and after loading it again.
         final: The validation loss of its last model.
         moving_average: That of its moving average, if it has one.
@@ -139,6 +155,7 @@ class Outcome:
 
     results: list[float] = field(default_factory=list)
     decisions: list[tuple[Any, ...]] = field(default_factory=list)
+    updates: list[tuple[Any, ...]] = field(default_factory=list)
     best: tuple[float, float] | None = None
     final: float = 0.0
     moving_average: float = 0.0

@@ -1,5 +1,7 @@
 """Unedited scripts with drawn habits, each run plain and under ``consensus-opt run --method``.
 
+What is equal on all ranks of the plain library has to be equal under ``auto``. The same holds for
+local steps, apart from each worker's loss scale, or the script is refused.
 ``CONSENSUS_OPT_LONG=1`` draws many more.
 """
 
@@ -62,36 +64,37 @@ def test_a_script_ends_with_equal_decisions_and_near_its_plain_loss(
     if isinstance(found := reports(job), AssertionError):
         raise found
     script = draw(engine, seed)
-    plain, _ = found[0][f"{engine}:{seed}"][0]
+    plain = [each[f"{engine}:{seed}"][0][0] for each in found]
     ranks, fallbacks = zip(*(each[f"{engine}:{seed}"][1] for each in found), strict=True)
-    assert_are_as_expected(script, plain, list(ranks), set(fallbacks))
+    if script.skips_alone:
+        assert all("left out steps on some ranks only" in each for each in ranks), script
+        return
+    if script.update != "shares work late" or not script.evaluator.endswith("early"):
+        assert set(fallbacks) == {script.has_local_steps and script.update in FALLBACKS}, script
+    assert_ranks_agree(script, plain, list(ranks))
+    assert_is_near(script, plain[0], ranks[0])
 
 
-def assert_are_as_expected(
-    script: Script, plain: Outcome, ranks: list[Outcome], fallbacks: set[bool]
-) -> None:
-    first = ranks[0]
-    stops_early = script.evaluator.endswith("early")
-    if script.update != "shares work late" or not stops_early:
-        assert fallbacks == {script.update in FALLBACKS}, script
-    # Identical workers keep their own statistics, as under the plain library.
-    has_one_model = not (script.has_batch_norm and True in fallbacks)
-    before_first_step = script.has_batch_norm and script.bad_batch != "nothing"
+def assert_ranks_agree(script: Script, plain: list[Outcome], ranks: list[Outcome]) -> None:
+    names = ["decisions", "values", "buffer"]
+    if not (script.has_local_steps and script.guard == "scaler"):
+        names.append("updates")
+    for name in "results", "final", "moving_average":  # BatchNorm's statistics may be a rank's own
+        if all(getattr(each, name) == getattr(plain[0], name) for each in plain):
+            names.append(name)
     for other in ranks[1:]:
-        assert other.decisions == first.decisions, script
-        assert other.values == first.values, script
-        assert other.buffer == first.buffer, script
-        assert other.moving_average == pytest.approx(first.moving_average, rel=0.01), script
-        if has_one_model:
-            assert other.final == first.final, script
-        if has_one_model and script.evaluator != "rank 0":
-            assert other.results[before_first_step:] == first.results[before_first_step:], script
+        assert other.moving_average == pytest.approx(ranks[0].moving_average, rel=0.01), script
+        for name in names:
+            assert getattr(other, name) == getattr(ranks[0], name), (name, script)
+
+
+def assert_is_near(script: Script, plain: Outcome, first: Outcome) -> None:
     # The buffer is written late, so it tells to which of its first models a script has gone back.
     early_bests = {int(np.argmin(each.results[:4])) for each in (first, plain)}
     if len(first.results) == len(plain.results) and not (script.goes_back and len(early_bests) > 1):
         assert first.buffer == plain.buffer, script
     evaluated, loaded = first.best
     assert loaded == pytest.approx(evaluated, rel=1e-6), script
-    tolerance = 0.1 if stops_early else 0.03  # it may stop at another step
+    tolerance = 0.1 if script.evaluator.endswith("early") else 0.03  # it may stop at another step
     assert first.final == pytest.approx(plain.final, rel=tolerance), script
     assert first.moving_average == pytest.approx(plain.moving_average, rel=tolerance), script

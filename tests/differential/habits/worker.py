@@ -17,7 +17,6 @@ import torch.distributed as dist
 
 from consensus_opt.gradient_sync.hook import _CONNECTIONS
 from consensus_opt.prefix import patches
-from consensus_opt.prefix.guarantees.passes import Passes
 from consensus_opt.prefix.options import Options
 from tests.differential.habits.frameworks import FRAMEWORKS
 from tests.differential.habits.libraries import LIBRARIES, own_group
@@ -53,10 +52,16 @@ def options(engine: str, script: Script) -> str:
     return text if engine in FRAMEWORKS else f"{text},total-steps={STEPS}"
 
 
-def run(engine: str, script: Script, rank: int, path: Path) -> Outcome:
+def run(engine: str, script: Script, rank: int, path: Path) -> Outcome | str:
+    """Return the outcome of a script, or the reason for which it was refused."""
     if engine in FRAMEWORKS:
         return FRAMEWORKS[engine](script, path)
-    return Loop(LIBRARIES[engine](script, rank), path).run()
+    try:
+        return Loop(LIBRARIES[engine](script, rank), path).run()
+    except ValueError as error:
+        if not script.skips_alone:
+            raise
+        return str(error)
 
 
 def main(folder: str, cases: list[str]) -> None:
@@ -74,12 +79,10 @@ def main(folder: str, cases: list[str]) -> None:
             print(case, script, "under the prefix" * has_prefix, flush=True)
         faulthandler.dump_traceback_later(HANG_SECONDS, exit=True)
         if has_prefix:
-            job = job or patches.start(options(engine, script))
-            job.configure(Options.parse(options(engine, script)))
-            job.script.passes = Passes()  # it has counted the passes of another script
+            job = patches.switch_on(Options.parse(options(engine, script)))
             _CONNECTIONS.clear()  # their groups have been closed
         outcome = run(engine, script, rank, Path(folder, f"{case} {has_prefix}"))
-        has_fallen_back = job is not None and not job.options.has_local_steps
+        has_fallen_back = job is not None and job.options.method != job.given_method
         results[case].append((outcome, has_fallen_back))
         barrier()
     report(rank, results)

@@ -20,7 +20,7 @@ from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.residuals import Residuals
 from consensus_opt.optimizer.grad_scaler import ScaledStep
 from consensus_opt.patching import wrap
-from consensus_opt.prefix.guarantees.common_model import CommonModel
+from consensus_opt.prefix.local_steps.common_model import CommonModel
 from consensus_opt.rounds import plan
 from consensus_opt.transports.transport import Then
 
@@ -87,7 +87,7 @@ def wrong_formulas() -> None:
 
 
 def no_common_model() -> None:
-    wrap(CommonModel, "_show", lambda *_: None)
+    wrap(CommonModel, "update", lambda *_: None)
 
 
 def kept_loss_scale() -> None:

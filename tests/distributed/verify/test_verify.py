@@ -16,12 +16,9 @@ PATIENT = "--timeout=150"  # on a busy machine ranks start far apart
 LAUNCHERS = "torchrun", "deepspeed", "mpirun", "horovodrun"
 HOOK = "DDP: quantized_hook"
 GOSSIP = "DDP: gossip"
-METHOD = "consensus-opt run --method: DDP"
-COMMON = "the common model: DDP"
-NOTICES = (
-    "Step 16 averages the workers|With --replica-size|FSDP's replicas have different weights|"
-    r"By step 4, rank \d had a gradient that was not finite"
-)
+AUTO = "consensus-opt run with auto: DDP"
+LOCAL = "consensus-opt run with local SGD: DDP"
+NOTICES = "Step 14 averages the workers|With --replica-size|FSDP's replicas have different weights"
 """What the prefix tells every script that trains as those of the last rows do."""
 
 
@@ -45,7 +42,7 @@ def with_fault(fault: str, *options: str) -> str:
     [
         ("torchrun", 4, ["DDP", "FSDP2", "MPI"], 17, 7),
         pytest.param("deepspeed", 4, ["ZeRO", "DeepSpeed"], 13, 0, marks=pytest.mark.deepspeed),
-        pytest.param("mpirun", 3, ["MPI", HOOK, METHOD], 8, 1, marks=pytest.mark.mpi),
+        pytest.param("mpirun", 3, ["MPI", HOOK, AUTO], 8, 1, marks=pytest.mark.mpi),
         pytest.param("horovodrun-gloo", 2, ["Horovod", HOOK], 9, 2, marks=pytest.mark.horovod),
         ("torchrun", 4, ["FSDP2: local steps", "FSDP2: low"], 2, 0),
         pytest.param("deepspeed", 2, ["ZeRO: local steps"], 1, 0, marks=pytest.mark.deepspeed),
@@ -96,7 +93,7 @@ FINDINGS = {
         "simulation: DPPF": "differ from the reference after step 2",
     },
     "kept_loss_scale": {"DDP: streaming": "GradScaler: the weights differ from the simulation"},
-    "no_common_model": {COMMON: "the ranks evaluate different models: layers.0.weight .* step 3"},
+    "no_common_model": {LOCAL: "the evaluated model differs from the workers' latest mean"},
     "common_error": {GOSSIP: "raised ZeroDivisionError.*seen on all ranks"},
 }
 
