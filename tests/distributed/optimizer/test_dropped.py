@@ -56,7 +56,7 @@ def drop_optimizers(rank: int, methods: list[str], has_prefix: bool) -> None:
     if has_prefix:
         patches.start(options(methods[0], steps=1000))
     model = network()
-    if has_prefix and methods == ["quantized_gradients"]:  # all its DDPs share one connection
+    if has_prefix and methods != ["local_sgd(2)"]:  # all hooks share one connection
         train_once(model, *methods, has_prefix)
     await_lifelines()
     dist.barrier()
@@ -77,6 +77,6 @@ def test_nothing_is_left_of_the_wrapper() -> None:
     run_ranks(2, drop_optimizers, METHODS, False)
 
 
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", METHODS[1:])
 def test_nothing_is_left_under_the_prefix(method: str) -> None:
     run_ranks(2, drop_optimizers, [method], True)

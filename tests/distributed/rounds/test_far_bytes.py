@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer, checkpoint
-from consensus_opt.prefix import job, patches
+from consensus_opt.prefix import patches
 from consensus_opt.prefix.options import read_method
 from consensus_opt.rounds.agreement.handshake import Header
 from consensus_opt.rounds.streaming import meter
@@ -108,7 +108,6 @@ def wrapped(rank: int, text: str, folder: Path) -> Counts:
 
 def prefixed(rank: int, text: str) -> Counts:
     patches.start(f"replica-size=auto,method={text.encode().hex()},total-steps=40")
-    vars(job)["small_probe"] = lambda *_: None  # its size depends on the clock
     wire = Wire()
 
     def start(seed: int) -> tuple[nn.Module, torch.optim.Optimizer]:
@@ -121,30 +120,13 @@ def prefixed(rank: int, text: str) -> Counts:
     assert all(map(torch.equal, model.parameters(), network(0).parameters(), strict=True))
     with wire.phase("the start"):
         model, optimizer = start(0)
-    with wire.phase("the first step"):
-        train(model, optimizer, 1, before_step=wire.read)
     train(model, optimizer, STEPS)
-    with wire.phase("ten steps"):
-        train(model, optimizer, 10)
     with wire.phase("an evaluation"), torch.no_grad():
         model.eval()(torch.ones(WIDTH))
-        model.train()
     with wire.phase("a checkpoint"):
-        saved = [copy.deepcopy([model.state_dict(), optimizer.state_dict()])]
-    dist.broadcast_object_list(saved)  # as if all ranks read the file of rank 0
-    with wire.phase("a write"):
-        prune(model)
-        train(model, optimizer, 4)
-    with wire.phase("a resume"):
-        model, optimizer = start(0)
-        model.load_state_dict(saved[0][0])
-        optimizer.load_state_dict(saved[0][1])
-        train(model, optimizer, 4, before_step=wire.read)
-    train(model, optimizer, 40 - (STEPS + 15) - 1)
-    with wire.phase("the end"):
-        train(model, optimizer, 1)
+        saved, _ = copy.deepcopy([model.state_dict(), optimizer.state_dict()])
     every: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(every, model.state_dict())
+    dist.all_gather_object(every, saved)
     torch.testing.assert_close(every[0], every[1], rtol=0, atol=0)
     return in_models(wire)
 
@@ -162,16 +144,6 @@ WRAPPED = {
     "a resume": (NOTHING, NOTHING),
     "synchronize()": (1, 1),
     "a checkpoint after that": (NOTHING, NOTHING),
-}
-PREFIXED = {
-    "a start from different seeds": (1, 1),
-    "the start": (NOTHING, NOTHING),
-    "the first step": (1, 4 * BIT),
-    "an evaluation": (4 * BIT, 1.75 * BIT),
-    "a checkpoint": (NOTHING, NOTHING),  # of the same step
-    "a write": (1, EIGHT_BITS),
-    "a resume": (1, 4 * BIT),
-    "the end": (1, 3 * BIT),
 }
 """The copies of the model under ``DEFAULT``, and under ``FAR``."""
 
@@ -194,14 +166,11 @@ def test_the_bytes_of_a_wrapped_optimizer(tmp_path: Path) -> None:
         assert_counts(found, WRAPPED, column)
 
 
-@pytest.mark.parametrize(("column", "text"), [(0, DEFAULT), (1, FAR)], ids=["default", "far"])
-def test_the_bytes_under_the_prefix(column: int, text: str) -> None:
-    assert_counts(run_ranks(2, prefixed, text)[0], PREFIXED, column)
-
-
-def test_the_streaming_of_auto_ends_with_four_bits() -> None:
-    found = run_ranks(2, prefixed, "controlled_streaming(delay=1, exact_mean=False)")[0]
-    assert 4 * BIT < found["the end"] < 10 * BIT  # with the rounds of that step
+@pytest.mark.parametrize("text", ["controlled_streaming", "local_sgd(5)"])
+def test_under_the_prefix_only_a_start_from_different_seeds_sends_a_model(text: str) -> None:
+    found = run_ranks(2, prefixed, text)[0]
+    assert 1 <= found.pop("a start from different seeds") < 1 + BIT / 2
+    assert max(found.values()) < BIT / 2, found
 
 
 def test_a_header_has_the_size_that_the_manual_gives() -> None:

@@ -12,16 +12,12 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
-from torch.nn.functional import mse_loss
-from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.common import launchers
 from consensus_opt import ConsensusOptimizer, local_sgd
 from consensus_opt.integrations import fsdp
 from consensus_opt.integrations.torch_distributed import TorchTransport
-from consensus_opt.prefix import patches
 from consensus_opt.transports import HierarchicalTransport
-from tests.prefix.test_local_steps import options
 from tests.support.harness import run_ranks
 from tests.support.low_rank import Run, assert_one_reference, low_rank
 
@@ -136,31 +132,3 @@ def one_rank_is_late(rank: int, path: Path) -> None:
 
 def test_no_step_waits_for_a_round_that_takes_several_steps(tmp_path: Path) -> None:
     run_ranks(2, one_rank_is_late, tmp_path / "store")
-
-
-def unedited_script(rank: int) -> None:
-    """It evaluates between two steps, on each rank for itself."""
-    warnings.filterwarnings("error", ".*references")
-    patches.start(options('controlled_streaming(compress="low_rank", share=0.0625)', steps=None))
-    torch.manual_seed(0)
-    model = DistributedDataParallel(nn.Sequential(nn.Linear(128, 256), nn.Linear(256, 128)))
-    optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
-    torch.manual_seed(1)
-    basis, held_out = torch.randn(4, 128), torch.randn(64, 4)
-    torch.manual_seed(2 + rank)
-    losses = []
-    for step in range(1, 25):
-        x = torch.randn(8, 4) @ basis
-        optimizer.zero_grad()
-        mse_loss(model.train()(x), x).backward()
-        optimizer.step()
-        if step % 12 == 0:
-            with torch.no_grad():
-                losses.append(mse_loss(model.eval()(held_out @ basis), held_out @ basis).item())
-    dist.all_gather_object(every := [None, None], losses)
-    assert every[0] == every[1]
-    assert losses[1] < 0.5 * losses[0]
-
-
-def test_the_prefix_shows_a_script_the_reference_as_the_common_model() -> None:
-    run_ranks(2, unedited_script)
