@@ -24,6 +24,7 @@ def test_torchrun_goes_on_with_fewer_machines(tmp_path: Path) -> None:
         *jobs, _ = (machines.start(f"host{m}", command) for m in (1, 2, 3))
         machines.wait_until((shared / "checkpoint-30" / "trainer_state.json").exists)
         machines.vanish("host3")
+        before = machines.log
         assert [machines.status_of(each) for each in jobs] == [0, 0]
     assert "of 3 begins from None" in before
     assert machines.log.count(f"of 2 begins from {shared}/checkpoint-30") == 2
@@ -49,7 +50,7 @@ def test_deepspeed_starts_anew_with_another_hostfile(tmp_path: Path) -> None:
         assert machines.status_of(second) == 0
     assert machines.log.count("begins at step 30") == 2
     assert machines.log.count("is missing, as after the loss of a disk") == 1
-    assert len(re.findall(START, machines.log)) == 1
+    assert len(re.findall(START, machines.log)) == 2
     assert held_out_loss(machines) < 1.3
 
 

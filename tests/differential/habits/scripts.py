@@ -133,7 +133,7 @@ def draw(engine: str, seed: int) -> Script:
     if habits["evaluator"] == "rank 0":
         habits["goes_back"] = False
     script = Script(**habits)
-    # Its ranks would wait for each other at a barrier, where the watchdog ends all scripts of a job.
+    # Its ranks would wait for each other at a barrier, and the watchdog would end the job.
     would_end_job = script.skips_alone and script.evaluator != "rank 0"
     return replace(script, method=AUTO) if would_end_job else script
 

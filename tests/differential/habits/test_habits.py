@@ -79,9 +79,8 @@ def assert_ranks_agree(script: Script, plain: list[Outcome], ranks: list[Outcome
     names = ["decisions", "values", "buffer"]
     if not (script.has_local_steps and script.guard == "scaler"):
         names.append("updates")
-    for name in "results", "final", "moving_average":  # BatchNorm's statistics may be a rank's own
-        if all(getattr(each, name) == getattr(plain[0], name) for each in plain):
-            names.append(name)
+    losses = "results", "final", "moving_average"  # BatchNorm's statistics may be a rank's own
+    names += [n for n in losses if all(getattr(p, n) == getattr(plain[0], n) for p in plain)]
     for other in ranks[1:]:
         assert other.moving_average == pytest.approx(ranks[0].moving_average, rel=0.01), script
         for name in names:
