@@ -391,7 +391,7 @@ def identical() -> None:
         assert all(are_identical(train(make(setup), 8)) for setup in OFFLOADED)
     case("sparse", RANK)
     model = nn.Embedding(9, 4, sparse=True)
-    config = {"train_micro_batch_size_per_gpu": 1, "sparse_gradients": True}
+    config = {"train_micro_batch_size_per_gpu": 1}
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     engine = deepspeed.initialize(model=model, optimizer=optimizer, config=config)[0]
     for _ in range(3):
