@@ -208,7 +208,9 @@ def no_habit_of_looking_changes_the_training(rank: int) -> None:
             exported = torch.export.export(model, (INPUTS,)).module()(INPUTS)
             assert_close(exported, outputs_of(model))
             script(copy.deepcopy(model))
-        loss_of(model.train(), 0)  # no backward pass follows
+        with torch.no_grad():
+            assert are_equal(model.train()(INPUTS))
+        loss_of(model, 0)  # no backward pass follows
         assert are_equal(outputs_of(model))
 
     assert torch.equal(trained(look), undisturbed())

@@ -32,9 +32,11 @@ def test_a_healthy_job_logs_its_start_its_choice_and_its_summary(method: str) ->
     launcher = BIN / "torchrun", "--standalone", "--nproc-per-node", 2
     output = output_of(*prefix, *launcher, "-m", "tests.prefix.healthy_script", method)
     start, *choices, ending, time, link, model = re.findall("consensus_opt: (.+)", output)
-    assert re.fullmatch(r"Training starts on 2 workers .* with auto\S*\.", start), output
-    facts = r"has measured a link of [\d.,]+ Mbit/s and steps of [\d.]+ s|is given link 30"
-    pattern = rf"At step \d+, auto\(\) (?:{facts})\. It chooses --method '(.+)'[^.]*\."
+    start, *at_once = re.split(r" (?=At step)", start)
+    choices = [*at_once, *choices]
+    assert re.match(r"Training starts on 2 workers .* with auto\S*\.", start), output
+    facts = r"has measured .+, which is link .+|is given link 30"
+    pattern = rf"At step \d+, auto\(\) (?:{facts})\. It chooses --method '(.+)'\."
     assert all(re.fullmatch(pattern, each) for each in choices), output
     assert len(choices) == 1 or (choices and method == "auto"), output  # its times may change
     assert ending.startswith("Training with AdamW ended at step 80.")
@@ -49,7 +51,7 @@ def test_a_healthy_job_logs_its_start_its_choice_and_its_summary(method: str) ->
     ("flags", "method", "measured"),
     [
         ([], "quantized_gradients", "quantization_error"),
-        (["--method=auto(link=15)"], "controlled_streaming", "distance"),
+        (["--method=auto(link=15)"], "low_rank_gradients", "distance"),
     ],
     ids=["quantized", "auto"],
 )
@@ -93,7 +95,7 @@ def test_the_calls_of_horovod_show_a_slow_machine_and_count_as_bytes(tmp_path: P
     assert float(Quantity(counted)) == pytest.approx(8e6, rel=0.1)
 
 
-@pytest.mark.parametrize(("method", "ranks"), [("auto", 1), ("controlled_streaming", 2)])
+@pytest.mark.parametrize(("method", "ranks"), [("auto", 1), ("dppf", 2)])
 def test_the_bytes_of_the_summary_are_those_of_the_interface(
     as_root: None,  # noqa: F811
     method: str,
