@@ -182,7 +182,7 @@ def _entrances(module: nn.Module, depth: int) -> Iterator[nn.Module]:
     children = dict(module.named_children())
     if "_orig_mod" in children:  # Dynamo traces whatever lies inside
         return
-    is_container = type(module).forward is nn.Module.forward
+    is_container = getattr(type(module), "forward", None) is nn.Module.forward  # TorchScript raises
     for name, child in children.items():
         if is_container or name in WRAPPERS:
             yield from _entrances(child, depth)
