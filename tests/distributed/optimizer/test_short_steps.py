@@ -20,7 +20,6 @@ from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.nn.utils import clip_grad_norm_
 
-from benchmarks.common.models import GPT
 from consensus_opt import ConsensusOptimizer, controlled_streaming, low_rank_gradients
 from consensus_opt.integrations import fsdp
 from consensus_opt.integrations.torch_distributed import TorchTransport
@@ -70,6 +69,20 @@ def ids(rows: int, source: torch.Generator) -> tuple[Tensor, Tensor]:
     return x, topics[x].where(is_true, torch.randint(10, (rows,), generator=source))
 
 
+class LanguageModel(nn.Module):
+    """Its tables of positions and of tokens are most of it, and the second is tied to its head."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.tokens, self.positions = nn.Embedding(2000, 16), nn.Embedding(2048, 16)
+        self.block = nn.TransformerEncoderLayer(16, 2, 32, 0.0, batch_first=True)
+
+    def forward(self, text: Tensor) -> Any:
+        x = self.tokens(text) + self.positions(torch.arange(text.shape[1]))
+        mask = nn.Transformer.generate_square_subsequent_mask(text.shape[1])
+        return self.block(x, mask) @ self.tokens.weight.T
+
+
 CLIPPED = Script(mlp, points, 8, SGD, clip=1.0)
 RARE_ROWS = Script(table, ids, 16, partial(torch.optim.AdamW, lr=0.01))
 COMPILED = Script(partial(mlp, 128), points, 8, torch.optim.AdamW, steps=120, compiles=True)
@@ -115,7 +128,6 @@ def keeps_the_loss_by_its_change(script: Script) -> None:
         unchanged, _ = final_loss(script, STREAMING)
     assert method == low_rank_gradients()
     assert ours < plain + GAP < unchanged, (plain, ours, unchanged)
-    print("FIGURES", plain, ours, unchanged)
 
 
 def method_after(script: Script, steps: int = 12) -> Any:
@@ -141,7 +153,7 @@ def a_compiled_step_keeps_the_loss(rank: int) -> None:
 
 @CHECKS.add
 def the_same_habits_with_the_other_kind_of_optimizer_go_on_streaming(rank: int) -> None:
-    assert method_after(CLIPPED._replace(inner=torch.optim.AdamW)) == STREAMING
+    assert method_after(CLIPPED._replace(inner=torch.optim.AdamW, clip=0.25)) == STREAMING
     assert method_after(CLIPPED._replace(clip=100.0)) == STREAMING
     assert method_after(RARE_ROWS._replace(inner=SGD)) == STREAMING
     assert method_after(COMPILED._replace(inner=SGD)) == STREAMING
@@ -153,7 +165,7 @@ def a_language_model_goes_on_streaming(rank: int) -> None:
         tokens = torch.multinomial(1 / torch.arange(1.0, 2001), rows * 33, True, generator=source)
         return tokens.view(rows, 33)[:, :-1], tokens.view(rows, 33)[:, 1:]
 
-    assert method_after(Script(GPTMODEL, text, 16, torch.optim.AdamW), 8) == STREAMING
+    assert method_after(Script(LanguageModel, text, 4, torch.optim.AdamW), 8) == STREAMING
 
 
 @CHECKS.add
@@ -178,7 +190,7 @@ def in_join_it_warns_and_changes_after_the_block(rank: int) -> None:
 
     def uneven() -> None:
         with optimizer.join():
-            train(CLIPPED._replace(steps=2 if rank == 3 else 12), model, optimizer)
+            train(CLIPPED._replace(steps=2 if rank == 3 else 12, clip=0.25), model, optimizer)
 
     (text,) = warnings_of(uneven)
     assert "clips its own gradients" in text
@@ -196,7 +208,8 @@ def under_tensor_parallelism_it_warns_and_goes_on(rank: int) -> None:
     model = mlp()
     inner = SGD(model.parameters())
     optimizer = ConsensusOptimizer(inner, STREAMING, model=model, transport=across, shards=shards)
-    (text,) = warnings_of(partial(train, CLIPPED._replace(steps=12), model, optimizer, rank // 2))
+    script = CLIPPED._replace(steps=12, clip=0.25)
+    (text,) = warnings_of(partial(train, script, model, optimizer, rank // 2))
     assert "shards= spans 2" in text
     assert (optimizer.method, optimizer.clock) == (STREAMING, 12)
 
