@@ -118,6 +118,7 @@ def test_a_block_keeps_its_method_and_gets_the_other_flags(folder: Path, dppf: L
 def test_auto_resumes_from_the_mean_of_local_steps_and_takes_offloading(identical: Lines) -> None:
     for name in *"0123", "offloading":
         assert "Training starts" in identical[f"auto(link=30) {name}"]
+    assert "auto cannot be combined with sparse gradients" in identical["auto(link=30) sparse"]
 
 
 def test_streaming_selects_low_rank_gradients_where_the_engine_can_take_them(
@@ -125,8 +126,8 @@ def test_streaming_selects_low_rank_gradients_where_the_engine_can_take_them(
 ) -> None:
     assert "selects low_rank_gradients(" in identical["controlled_streaming 3"]
     assert "with low_rank_gradients" in identical["controlled_streaming offloading"]
-    assert "low-rank gradients cannot serve sparse gradients" in identical["sparse"]
-    assert "with controlled_streaming" in identical["sparse"]
+    assert "low-rank gradients cannot serve sparse gradients" in identical["controlled_streaming sparse"]
+    assert "with controlled_streaming" in identical["controlled_streaming sparse"]
 
 
 def share_shards(first: Path, second: Path) -> None:

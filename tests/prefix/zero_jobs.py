@@ -389,7 +389,11 @@ def identical() -> None:
             deepspeed.utils.safe_get_full_fp32_param(engine.module[1].weight)
         case(f"{method} offloading", RANK)
         assert all(are_identical(train(make(setup), 8)) for setup in OFFLOADED)
-    case("sparse", RANK)
+        case(f"{method} sparse", RANK)
+        with_sparse_gradients()
+
+
+def with_sparse_gradients() -> None:
     model = nn.Embedding(9, 4, sparse=True)
     config = {"train_micro_batch_size_per_gpu": 1}
     optimizer = torch.optim.SGD(model.parameters(), 0.1)

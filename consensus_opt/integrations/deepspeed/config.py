@@ -203,30 +203,32 @@ def check_quantized(config: Mapping[str, Any], model: nn.Module, method: Method)
     if offloads and not method.may_send_factors:
         given = " and ".join(map(repr, offloads))
         alone = ' with "offload_optimizer": {"device": "cpu"} alone'
-        raise _not_quantized(given, "leave out all offloading", alone)
+        raise _not_identical(method.name, given, "leave out all offloading", alone)
     if expert_sizes(model):
-        raise _not_quantized("MoE layers", "use a dense model")
+        raise _not_identical(method.name, "MoE layers", "use a dense model")
 
 
-def check_exchange(config: Mapping[str, Any], model: nn.Module) -> None:
-    """Raise ``ValueError`` for gradients that ``quantized_gradients()`` cannot send."""
+def check_exchange(
+    config: Mapping[str, Any], model: nn.Module, name: str = "quantized_gradients"
+) -> None:
+    """Raise ``ValueError`` for gradients that identical workers cannot send; name the method."""
     stage = zero_stage(config)
     tables = (each for each in model.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
     has_muon = any(getattr(parameter, "use_muon", False) for parameter in model.parameters())
     is_bf16 = _is_on(config.get("bf16")) or _is_on(config.get("bfloat16"))
     if any(table.sparse for table in tables):
-        raise _not_quantized("sparse gradients", "make the embeddings with sparse=False")
+        raise _not_identical(name, "sparse gradients", "make the embeddings with sparse=False")
     if stage and (has_muon or str(at(config, "optimizer.type")).lower() == "muon"):
         given = "Muon under ZeRO, which orthogonalizes the gradients before the step"
-        raise _not_quantized(given, 'write "stage": 0')
+        raise _not_identical(name, given, 'write "stage": 0')
     if stage == 1 and is_bf16 and has_fp32_gradients(config):
         given = "'grad_accum_dtype' fp32 in bf16 at stage 1, where gradients are not sharded"
-        raise _not_quantized(given, 'write "stage": 2')
+        raise _not_identical(name, given, 'write "stage": 2')
 
 
-def _not_quantized(given: str, instead: str, with_streaming: str = "") -> ValueError:
+def _not_identical(name: str, given: str, instead: str, with_streaming: str = "") -> ValueError:
     return ValueError(
-        f"{_method('quantized_gradients')} cannot be combined with {given}; {instead}, or write "
+        f"{_method(name)} cannot be combined with {given}; {instead}, or write "
         f"{_method('controlled_streaming')}{with_streaming}"
     )
 

@@ -83,11 +83,15 @@ def _in_place_of_streaming(
 def _obstacle(method: Method, arguments: dict[str, Any], config: dict[str, Any]) -> str:
     """Return what keeps an engine from a method with identical workers, if anything does."""
     try:
-        configuration.check_quantized(config, arguments["model"], method)
-        configuration.check_exchange(config, arguments["model"])
+        _check_identical(method, arguments["model"], config)
     except ValueError as error:
         return str(error).partition("combined with ")[2].partition(";")[0]
     return ""
+
+
+def _check_identical(method: Method, model: Any, config: dict[str, Any]) -> None:
+    configuration.check_quantized(config, model, method)
+    configuration.check_exchange(config, model, method.name)
 
 
 def _follow(job: PrefixedJob, engine: Any) -> None:
@@ -151,6 +155,5 @@ def _check(arguments: dict[str, Any], config: dict[str, Any], method: Method) ->
     configuration.check_model(*map(arguments.get, ("model", "mpu", "mesh_param")))
     configuration.check_optimizer(arguments.get("optimizer"), arguments.get("lr_scheduler"), config)
     if method.keeps_workers_identical:
-        configuration.check_quantized(config, arguments["model"], method)
-        configuration.check_exchange(config, arguments["model"])
+        _check_identical(method, arguments["model"], config)
     configuration.engine_config(config, workers=1, optimizer=None)  # raises for refused settings
