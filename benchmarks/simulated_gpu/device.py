@@ -46,12 +46,10 @@ from consensus_opt.compression.parameters import fused, self_check
 from consensus_opt.compression.parameters.blocks import ADDRESSABLE
 from consensus_opt.compression.parameters.signs import BLOCK
 from consensus_opt.gradient_sync import stages, steps
-from consensus_opt.prefix.guarantees import channel
 from consensus_opt.rounds import link_timer
 from consensus_opt.rounds.agreement import check
 from consensus_opt.transports import pipeline
 
-MEMORY_BYTES = 80 << 30
 LAUNCH_SECONDS = 1e-5
 MEMORY_SPEED = 1.5e12
 HOST_COPY_SPEED = 12e9
@@ -94,7 +92,6 @@ class SimulatedGPU:
         has_kernels: What the self-check of the fused kernels is taken to have found.
         finds_races: Whether to search for them, which takes time.
         python_seconds: What the host computes when it joins a round's thread, beside launches.
-        free_bytes: The memory that it reports as free, whatever is allocated.
     """
 
     def __init__(self) -> None:
@@ -106,7 +103,6 @@ class SimulatedGPU:
         self.has_kernels = True
         self.finds_races = True
         self.python_seconds = 0.0
-        self.free_bytes = MEMORY_BYTES
         self.graph: Graph | None = None
         self.allocator = Allocator(self)
         self._queued = set[Stream]()
@@ -133,9 +129,6 @@ class SimulatedGPU:
             "set_device": self.set_device,
             "synchronize": lambda device=None: self.synchronize(),
             "get_device_capability": lambda device=None: (8, 0),
-            "mem_get_info": lambda device=None: (self.free_bytes, MEMORY_BYTES),
-            "memory_reserved": lambda device=None: 0,
-            "max_memory_allocated": lambda device=None: 0,
             "is_initialized": lambda: True,
             "is_current_stream_capturing": lambda: self.current_stream().graph is not None,
             "_get_device_index": lambda *_: self.host.device_index,
@@ -154,7 +147,6 @@ class SimulatedGPU:
         executor = SimpleNamespace(submit=self._submit, shutdown=lambda wait: None)
         vars(pipeline)["ThreadPoolExecutor"] = lambda _: executor
         vars(stages)["ThreadPoolExecutor"] = self._one_thread
-        vars(channel)["ThreadPoolExecutor"] = self._one_thread
         vars(check)["time"] = SimpleNamespace(sleep=self.pause)
         vars(link_timer)["perf_counter"] = vars(time)["perf_counter"] = lambda: self.host.time
 

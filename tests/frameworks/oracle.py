@@ -70,6 +70,15 @@ def assert_resumed(again: Any, whole: Any, atol: float = 0.0) -> None:
     torch.testing.assert_close(again["weights"], rest, rtol=0, atol=atol)
 
 
+def assert_go_on_from_the_mean(ranks: list[dict[str, Any]]) -> None:
+    """For each checkpoint a rank has the saved mean, and the weights of its passes after a load."""
+    for name in ranks[0]:
+        for mean, weights in (rank[name] for rank in ranks):
+            assert len(weights) == (STEPS - HALF) * ACCUMULATE, name
+            assert torch.equal(weights[0], mean), name
+            assert all(map(torch.equal, weights, ranks[0][name][1], strict=True)), name
+
+
 def results(job: dict[str, list[Any]], name: str) -> list[Any]:
     """Return what each rank saw in a check; fail with the traceback where it raised."""
     failed = [f"rank {m}: {text}" for m, (passed, text) in enumerate(job[name]) if not passed]

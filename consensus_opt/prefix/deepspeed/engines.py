@@ -19,6 +19,7 @@ from consensus_opt.prefix import streaming
 from consensus_opt.prefix.deepspeed.memory import choose_workers
 from consensus_opt.prefix.deepspeed.weights import weights_of
 from consensus_opt.prefix.job import PrefixedJob
+from consensus_opt.prefix.local_steps.weights import Weights
 from consensus_opt.prefix.notices import say_on_rank_0
 
 
@@ -82,20 +83,35 @@ def _in_place_of_streaming(
 def _obstacle(method: Method, arguments: dict[str, Any], config: dict[str, Any]) -> str:
     """Return what keeps an engine from a method with identical workers, if anything does."""
     try:
-        configuration.check_quantized(config, arguments["model"], method)
-        configuration.check_exchange(config, arguments["model"])
+        _check_identical(method, arguments["model"], config)
     except ValueError as error:
         return str(error).partition("combined with ")[2].partition(";")[0]
     return ""
 
 
+def _check_identical(method: Method, model: Any, config: dict[str, Any]) -> None:
+    configuration.check_quantized(config, model, method)
+    configuration.check_exchange(config, model, method.name)
+
+
 def _follow(job: PrefixedJob, engine: Any) -> None:
     """Apply the job's options to an engine that has a method; collective."""
     optimizer = consensus_of(engine)
-    job.follow(optimizer, weights_of(engine, optimizer))
+    weights = weights_of(engine, optimizer)
+    job.follow(optimizer, weights)
     wrap(engine, "backward", job.losses.backward)
+    wrap(engine, "step", partial(_step, optimizer, weights))
     wrap(engine, "save_checkpoint", partial(_save, optimizer))
     wrap(engine, "load_checkpoint", partial(_load, optimizer))
+
+
+def _step(
+    optimizer: Any, weights: Weights, original: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    """A step that only accumulates would leave the worker's own persistent parameters in place."""
+    if optimizer.mean_model.set_aside() and not optimizer.inner.steps_next:
+        weights.release()
+    return original(*args, **kwargs)
 
 
 def _save(optimizer: Any, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -139,6 +155,5 @@ def _check(arguments: dict[str, Any], config: dict[str, Any], method: Method) ->
     configuration.check_model(*map(arguments.get, ("model", "mpu", "mesh_param")))
     configuration.check_optimizer(arguments.get("optimizer"), arguments.get("lr_scheduler"), config)
     if method.keeps_workers_identical:
-        configuration.check_quantized(config, arguments["model"], method)
-        configuration.check_exchange(config, arguments["model"])
+        _check_identical(method, arguments["model"], config)
     configuration.engine_config(config, workers=1, optimizer=None)  # raises for refused settings
