@@ -182,7 +182,7 @@ def rank_0_may_evaluate_and_save_alone(rank: int) -> None:
     optimizer = adam(ddp)
     for step in range(STEPS):
         train(ddp.train(), optimizer, steps=range(step, step + 1))
-        if rank == 0 and step < STEPS - 1:  # as under plain DDP, the others' next pass answers
+        if rank == 0 and 0 < step < STEPS - 1:  # plain DDP would hang after the other two
             with torch.no_grad():
                 loss_of(ddp.eval(), 0)
             torch.save([ddp, optimizer, optimizer.state_dict()], file := io.BytesIO())
