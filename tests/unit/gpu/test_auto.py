@@ -88,10 +88,11 @@ def _falls_after_step_24(script: Script) -> None:
     script.plain_step()
 
 
-def test_over_nccl_a_settled_job_leaves_a_link_that_falls_within_four_steps() -> None:
+def test_over_nccl_a_settled_job_leaves_a_link_that_falls_after_five_steps() -> None:
+    """Two raise the alarm, and it takes a step each to read, to send and to receive a time."""
     result = train(34, _falls_after_step_24, link=0.01)
     assert result.methods == ["auto", "exact", "4 bits"]
-    assert 2 <= sum(each > 4 for each in result.steps) <= 4
+    assert sum(each > 4 for each in result.steps) == 5
     assert not result.races
 
 
