@@ -126,7 +126,10 @@ def test_streaming_selects_low_rank_gradients_where_the_engine_can_take_them(
 ) -> None:
     assert "selects low_rank_gradients(" in identical["controlled_streaming 3"]
     assert "with low_rank_gradients" in identical["controlled_streaming offloading"]
-    assert "low-rank gradients cannot serve sparse gradients" in identical["controlled_streaming sparse"]
+    assert (
+        "low-rank gradients cannot serve sparse gradients"
+        in identical["controlled_streaming sparse"]
+    )
     assert "with controlled_streaming" in identical["controlled_streaming sparse"]
 
 

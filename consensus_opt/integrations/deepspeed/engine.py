@@ -188,7 +188,9 @@ class DeepSpeedEngine(ReducingEngine):
         limit, norm = self.optimizer.engine.gradient_clipping(), self.optimizer.norm
         if norm is None or not (limit > 0 and self.optimizer.applied):
             return None
-        return norm > limit if isinstance(norm, Tensor) else torch.tensor(norm > limit, device="cpu")
+        return (
+            norm > limit if isinstance(norm, Tensor) else torch.tensor(norm > limit, device="cpu")
+        )
 
     def begin_step(self) -> bool:
         """Record the learning rate, unless gradients only accumulate."""

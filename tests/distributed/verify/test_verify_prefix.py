@@ -16,7 +16,7 @@ from consensus_opt.verify.model import CPU
 from tests.support.harness import run_ranks
 
 FAULTS: dict[str, tuple[Any, str, str]] = {
-    "a pass trains the mean": (CommonModel, "_put_own", "^the worker's weights differ .* step 3"),
+    "a pass trains the mean": (CommonModel, "_put_own", "^the worker's weights differ .* step 1 "),
     "the mean never moves": (CommonModel, "update", "^the evaluated model differs .* step 10"),
     "there is no final mean": (MeanModel, "_replace", "^the evaluated model differs .* step 14"),
     "the clock is not resumed": (HiddenOptimizer, "_load", "^after a resume, the worker's weights"),
