@@ -114,7 +114,8 @@ def _stages() -> dict[int, OptState]:
     it. The frame is known by its object, whatever decorates or overrides the method.
     """
     frame = find_caller(_is_step_of_scaler)
-    states = frame.f_locals["self"]._per_optimizer_states if frame else {}
+    scaler = frame.f_locals["self"] if frame else None
+    states = getattr(scaler, "_per_optimizer_states", {})  # a scaler that is disabled has none
     return {key: state["stage"] for key, state in states.items()}
 
 
