@@ -9,7 +9,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from consensus_opt.backends import process_groups
+from consensus_opt.backends import ddp_buffers, process_groups
 from consensus_opt.patching import wrap
 
 
@@ -65,6 +65,7 @@ def closing_groups[Case](cases: Iterable[Case]) -> Iterator[Case]:
         yield case
         if dist.is_initialized():
             dist.barrier()
+            ddp_buffers._channel.cache_clear()  # its group is closed below
             gc.collect()
         for group in set(names) - before:
             if "/" in names.get(group, ""):  # DeepSpeed keeps using the groups that it has made
