@@ -128,18 +128,11 @@ def a_schedule_free_optimizer_also_under_gossip(rank: int) -> None:
 
 
 @CHECKS.add
-def passes_that_are_compiled_or_in_evaluation_mode(rank: int) -> None:
-    for is_compiled in True, False:
-        restart()
-        ddp = DDP(network()).train(is_compiled)
-        optimizer = adam(ddp)
-        forward = torch.compile(lambda x, m=ddp: m(x), backend="eager", disable=not is_compiled)
-        with falling_back(ddp, "no call of a module in training mode"):
-            for step in range(6):
-                optimizer.zero_grad()
-                loss_of(forward, step).backward()
-                optimizer.step()
-        assert_averages_gradients(ddp)
+def passes_in_evaluation_mode(rank: int) -> None:
+    ddp = DDP(network()).eval()
+    with falling_back(ddp, "no call of a module in training mode"):
+        train(ddp, adam(ddp), steps=range(6))
+    assert_averages_gradients(ddp)
 
 
 @CHECKS.add

@@ -425,6 +425,17 @@ def a_compiled_model_has_the_common_model(rank: int) -> None:
 
 
 @CHECKS.add
+def a_compiled_function_around_the_wrapper_trains_the_workers_own_weights(rank: int) -> None:
+    ddp, optimizer = after_steps(0)
+    forward = torch.compile(lambda inputs: ddp(inputs), backend="eager")
+    for step in range(STEPS - 1):
+        optimizer.zero_grad()
+        loss_of(forward, step).backward()
+        optimizer.step()
+    assert torch.equal(own_weights(ddp), undisturbed())
+
+
+@CHECKS.add
 def a_compiled_evaluation_is_common_and_is_compiled_once(rank: int) -> None:
     ddp, optimizer = after_steps(2)
     graphs = []
