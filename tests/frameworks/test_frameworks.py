@@ -160,10 +160,9 @@ def test_quantized_gradients_resume_from_a_checkpoint_of_0_4_0(two: Results, nam
         assert_resumed(*rank[name], atol=1e-6)
 
 
-@pytest.mark.parametrize("name", FRAMEWORKS)
 @needs("released_local_steps")
-def test_streaming_resumes_from_the_mean_of_local_steps_of_0_8_0(two: Results, name: str) -> None:
-    assert_go_on_from_the_mean([rank[name] for rank in results(two, "released_local_steps")])
+def test_streaming_resumes_from_the_mean_of_local_steps_of_0_8_0(two: Results) -> None:
+    assert_go_on_from_the_mean(results(two, "released_local_steps"))
 
 
 @needs("same_batches")

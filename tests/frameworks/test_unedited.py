@@ -53,8 +53,7 @@ def test_weights_that_the_user_has_replaced_win_over_the_workers_files(job: Any)
 
 @pytest.mark.parametrize("job", ["auto"], indirect=True)
 def test_auto_resumes_from_the_mean_of_local_steps_of_0_8_0(job: Any) -> None:
-    for name in FRAMEWORKS:
-        assert_go_on_from_the_mean([rank["released"][name] for rank in job[2]])
+    assert_go_on_from_the_mean([rank["released"] for rank in job[2]])
 
 
 def test_no_file_needs_the_package(job: Any) -> None:

@@ -3,6 +3,7 @@
 import shutil
 import sys
 import warnings
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -47,15 +48,16 @@ def edited(folder: Path) -> Any:
     return train("trainer", folder / "again", folder / SAVED)
 
 
-def from_local_steps(folder: Path, **ours: Any) -> dict[str, Any]:
-    """Resume what ``train`` has saved in release 0.8.0, under ``--method "auto(link=30)"``."""
+def from_release(folder: Path, **ours: Any) -> dict[str, Any]:
+    """Resume what ``train`` has saved in release 0.8.0, under the prefix with each method."""
     if dist.get_rank() == 0:
         shutil.unpack_archive(Path(__file__).with_name("0.8.0.tar.xz"), folder / "0.8.0")
     dist.barrier()
     found = {}
-    for name in LOOPS:
-        saved = folder / "0.8.0" / name / SAVED
-        found[name] = saved_weight(saved), train(name, folder / name, saved, **ours)["weights"]
+    for method, name in product(("auto", "controlled_streaming"), LOOPS):
+        saved = folder / "0.8.0" / method / name / SAVED
+        seen = train(name, folder / method / name, saved, **ours)
+        found[f"{method} {name}"] = saved_weight(saved), seen["weights"]
     return found
 
 
@@ -64,5 +66,5 @@ if __name__ == "__main__":
     found = {name: resumes(name, Path(sys.argv[1], name)) for name in LOOPS}
     found["edited"] = edited(Path(sys.argv[1], "edited"))
     if sys.argv[2] == "auto":
-        found["released"] = from_local_steps(Path(sys.argv[1], "released"))
+        found["released"] = from_release(Path(sys.argv[1], "released"))
     torch.save(found, Path(sys.argv[1], f"{dist.get_rank()}.pt"))
