@@ -5,7 +5,7 @@ Nothing in this file, in ``libraries.py``, ``loop.py`` or ``frameworks.py`` impo
 
 import random
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -19,8 +19,7 @@ BAD_STEPS = {0: 3, 13: 1, 14: 1, 35: 2}
 """The batches that are not finite, each with the rank that has it."""
 LATE = 21
 """From this batch on, the habits that are called late set in."""
-AUTO = "auto(link=30)"
-METHODS = AUTO, "dppf(4, lam=0.01)", "auto(link=3)", "local_sgd(3)"
+METHODS = "auto(link=30)", "dppf(4, lam=0.01)", "auto(link=3)", "local_sgd(3)"
 _WIDTH = 12
 
 
@@ -43,7 +42,7 @@ class Script:
         passes: The backward passes of a step.
     """
 
-    method: str = AUTO
+    method: str = "auto"
     replica_size: int = 1
     evaluator: str = "all"
     evaluation: str = "no_grad"
@@ -59,13 +58,6 @@ class Script:
     @property
     def has_local_steps(self) -> bool:
         return not self.method.startswith("auto")
-
-    @property
-    def skips_alone(self) -> bool:
-        """Whether a worker with gradients of its own leaves out steps that the others take."""
-        falls_back_at_once = self.update in FALLBACKS and not self.update.endswith("late")
-        has_own_norm = self.has_local_steps and not falls_back_at_once
-        return has_own_norm and self.guard == "norm" and self.bad_batch != "nothing"
 
 
 FALLBACKS = "shares work", "shares work late", "master copies", "join"
@@ -132,10 +124,11 @@ def draw(engine: str, seed: int) -> Script:
         habits |= {"evaluator": "rank 0", "bad_batch": "nothing", "extra": "nothing", "passes": 1}
     if habits["evaluator"] == "rank 0":
         habits["goes_back"] = False
-    script = Script(**habits)
-    # Its ranks would wait for each other at a barrier, and the watchdog would end the job.
-    would_end_job = script.skips_alone and script.evaluator != "rank 0"
-    return replace(script, method=AUTO) if would_end_job else script
+    # Workers with their own norms would skip different steps, which ends the whole job.
+    has_own_norm = habits["guard"] == "norm" and not habits["method"].startswith("auto")
+    if has_own_norm and habits["update"] not in ("shares work", "master copies"):
+        habits["bad_batch"] = "nothing"
+    return Script(**habits)
 
 
 @dataclass

@@ -1,7 +1,7 @@
 """Unedited scripts with drawn habits, each run plain and under ``consensus-opt run --method``.
 
 What is equal on all ranks of the plain library has to be equal under ``auto``. The same holds for
-local steps, apart from each worker's loss scale, or the script is refused.
+local steps, apart from each worker's loss scale. Their refusals are in ``tests/prefix``.
 ``CONSENSUS_OPT_LONG=1`` draws many more.
 """
 
@@ -66,9 +66,6 @@ def test_a_script_ends_with_equal_decisions_and_near_its_plain_loss(
     script = draw(engine, seed)
     plain = [each[f"{engine}:{seed}"][0][0] for each in found]
     ranks, fallbacks = zip(*(each[f"{engine}:{seed}"][1] for each in found), strict=True)
-    if script.skips_alone:
-        assert all("left out steps on some ranks only" in each for each in ranks), script
-        return
     if script.update != "shares work late" or not script.evaluator.endswith("early"):
         assert set(fallbacks) == {script.has_local_steps and script.update in FALLBACKS}, script
     assert_ranks_agree(script, plain, list(ranks))

@@ -52,16 +52,10 @@ def options(engine: str, script: Script) -> str:
     return text if engine in FRAMEWORKS else f"{text},total-steps={STEPS}"
 
 
-def run(engine: str, script: Script, rank: int, path: Path) -> Outcome | str:
-    """Return the outcome of a script, or the reason for which it was refused."""
+def run(engine: str, script: Script, rank: int, path: Path) -> Outcome:
     if engine in FRAMEWORKS:
         return FRAMEWORKS[engine](script, path)
-    try:
-        return Loop(LIBRARIES[engine](script, rank), path).run()
-    except ValueError as error:
-        if not script.skips_alone:
-            raise
-        return str(error)
+    return Loop(LIBRARIES[engine](script, rank), path).run()
 
 
 def main(folder: str, cases: list[str]) -> None:
