@@ -129,8 +129,9 @@ class ShardStorage(Storage):
 
     def after_write(self) -> None:
         for context in {group.comm_ctx for group in self._groups}:
-            current = context.device_handle.current_stream()
-            context.all_gather_copy_in_stream.wait_stream(current)
+            if hasattr(context, "all_gather_copy_in_stream"):  # the first forward pass makes it
+                current = context.device_handle.current_stream()
+                context.all_gather_copy_in_stream.wait_stream(current)
 
     def release(self) -> None:
         for group in self._groups:
