@@ -13,6 +13,7 @@ from threading import Timer, current_thread, main_thread
 from typing import Any
 
 from consensus_opt.backends import launcher
+from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.gradients.coordinator import Call, is_unguarded
 from consensus_opt.backends.horovod_guards import Handles, guarded, needs_guard
 from consensus_opt.backends.lifelines import patience
@@ -262,7 +263,11 @@ def _connect_after_reset(job: PrefixedJob, guards: _Guards, optimizer: Any) -> N
 
 def _store_of_all_ranks(across: str) -> Any:
     """Return a store for the watchdog; there is none if the rounds go through Horovod."""
-    return None if across == backend.HorovodTransport.backend else connect(name="gloo").store
+    if across == backend.HorovodTransport.backend:
+        return None
+    transport = connect(name="gloo")
+    assert isinstance(transport, BackendTransport)  # without replicas it has one level
+    return transport.store
 
 
 def _scripts_state(optimizer: Any, state: dict[str, Any]) -> Any:

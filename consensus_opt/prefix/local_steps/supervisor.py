@@ -139,8 +139,9 @@ class Supervisor:
         wrap(optimizer.mean_model, "around", self._around_mean_model)
         for module in nn.ModuleList(optimizer.models).modules():
             if not isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
-                hook = module.register_load_state_dict_pre_hook(WeakHook(self._note_loaded_weights))
-                self._undo.enter_context(hook)
+                hook = WeakHook(self._note_loaded_weights)
+                handle = module.register_load_state_dict_pre_hook(hook)  # type: ignore[no-untyped-call]
+                self._undo.enter_context(handle)
         self._undo.enter_context(optimizer.register_load_state_dict_post_hook(self._note_state))
         self._on_start()
 
