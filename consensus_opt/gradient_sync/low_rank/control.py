@@ -59,7 +59,10 @@ class Obstacle(Enum):
         "rows, SAM or a GAN; if the script accumulates gradients under DDP, use no_sync()"
     )
     MASKED = "their weights or gradients are masked, and factors would fill in the zeros"
-    UNEXPLAINED = "the optimizer's steps do not follow from each weight's gradient, as with Muon"
+    UNEXPLAINED = (
+        "the optimizer's steps do not follow from each weight's gradient, as with Muon; after a "
+        "resume or a change of method, that also holds until the older momentum has faded"
+    )
     DATA_DIFFER = "the workers' data differ"
 
 
