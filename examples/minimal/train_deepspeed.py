@@ -6,7 +6,7 @@ $ deepspeed --num_accelerators 2 train_deepspeed.py
 import deepspeed
 import torch
 
-from consensus_opt.integrations.deepspeed import consensus_of  # DeepSpeed now reads the block
+import consensus_opt  # noqa: F401 (DeepSpeed now reads the block)
 
 model = torch.nn.Linear(64, 64)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
@@ -14,6 +14,5 @@ engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config="ds.j
 for x in torch.randn(100, 32, 64, device=engine.device):
     engine.backward((engine(x) - x).square().mean())
     engine.step()
-consensus_of(engine).eval()  # on all ranks: the mean model
 if engine.global_rank == 0:
     torch.save(model.state_dict(), "model.pt")

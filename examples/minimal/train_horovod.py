@@ -16,7 +16,6 @@ for x in torch.randn(100, 32, 64):
     optimizer.zero_grad()
     (model(x) - x).square().mean().backward()
     optimizer.step()
-optimizer.eval()  # on all ranks: the mean model
 if hvd.rank() == 0:
     torch.save(model.state_dict(), "model.pt")
 hvd.barrier()

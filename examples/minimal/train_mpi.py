@@ -15,6 +15,5 @@ for x in torch.randn(100, 32, 64):
     optimizer.zero_grad()
     (model(x) - x).square().mean().backward()
     optimizer.step()
-optimizer.eval()  # on all ranks: the mean model
 if MPI.COMM_WORLD.rank == 0:
     torch.save(model.state_dict(), "model.pt")
