@@ -376,7 +376,7 @@ def identical() -> None:
     for method, names in ("auto(link=30)", "0123"), ("controlled_streaming", "3"):
         patches.start(f"replica-size=auto,method={method.encode().hex()}")
         for name in names:
-            case(f"{method} {name}", RANK)
+            case(f"{method} after DPPF {name}", RANK)
             engine = make(SETUPS[name], seed=1)
             saved = engine.load_checkpoint(place("dppf", name))[1]["states"]
             mean = (saved[0]["masters"] + saved[1]["masters"]) / 2
