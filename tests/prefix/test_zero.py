@@ -124,7 +124,7 @@ def test_auto_resumes_from_the_mean_of_local_steps_and_takes_offloading(identica
 def test_streaming_selects_low_rank_gradients_where_the_engine_can_take_them(
     identical: Lines,
 ) -> None:
-    assert "selects low_rank_gradients(" in identical["controlled_streaming after DPPF 3"]
+    assert "selects low_rank_gradients " in identical["controlled_streaming after DPPF 3"]
     assert "with low_rank_gradients" in identical["controlled_streaming offloading"]
     assert (
         "low-rank gradients cannot serve sparse gradients"
