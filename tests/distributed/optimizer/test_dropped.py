@@ -56,7 +56,7 @@ def drop_optimizers(rank: int, methods: list[str], has_prefix: bool) -> None:
     if has_prefix:
         patches.start(options(methods[0], steps=1000))
     model = network()
-    if has_prefix and methods != ["local_sgd(2)"]:  # all hooks share one connection
+    if has_prefix:  # all its DDPs share one connection for their hooks, and one for their buffers
         train_once(model, *methods, has_prefix)
     await_lifelines()
     dist.barrier()
