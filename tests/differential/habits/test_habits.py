@@ -90,7 +90,9 @@ def assert_is_near(script: Script, plain: Outcome, first: Outcome) -> None:
     if len(first.results) == len(plain.results) and not (script.goes_back and len(early_bests) > 1):
         assert first.buffer == plain.buffer, script
     evaluated, loaded = first.best
-    assert loaded == pytest.approx(evaluated, rel=1e-6), script
+    # Trainer itself averages the losses of ranks with their own statistics, and saves rank 0's.
+    if script.has_local_steps or plain.best[1] == pytest.approx(plain.best[0], rel=1e-6):
+        assert loaded == pytest.approx(evaluated, rel=1e-6), script
     tolerance = 0.1 if script.evaluator.endswith("early") else 0.03  # it may stop at another step
     assert first.final == pytest.approx(plain.final, rel=tolerance), script
     assert first.moving_average == pytest.approx(plain.moving_average, rel=tolerance), script
