@@ -184,6 +184,8 @@ class PrefixedJob:
         self._logs.add(workers.monitor.log)
         self.losses.follow(optimizer)
         start_watchdog = partial(self._process._start_watchdog, find_store or self.announce_rank)
+        if find_store is not None:  # in the first step, a rank may already wait in hvd.join()
+            start_watchdog()
         weights = weights or Weights(optimizer.models)
         supervisor = Supervisor(self, self._optimizers, optimizer, weights, start_watchdog)
         self.supervisors[optimizer] = ref(supervisor)

@@ -78,7 +78,7 @@ class Supervisor:
         number: It identifies the optimizer on all ranks.
         optimizer: The optimizer.
         weights: Its weights.
-        on_start: Is called in the first local step; it may be collective.
+        on_start: Is called in the first local step.
     """
 
     def __init__(
