@@ -147,6 +147,8 @@ class Training:
     def follow(self, supervisor: Supervisor) -> None:
         """Give an optimizer the length of training, and average the workers in its last step."""
         optimizer, progress = supervisor.optimizer, _Progress()
+        if self.total_steps is not None:  # a rank in hvd.join() answers rounds before any step
+            optimizer.total_steps = self.total_steps
         monitor = optimizer.workers.monitor
         monitor.saves.stop()
         monitor.excuses_next_step = True  # the library may have averaged its gradients
