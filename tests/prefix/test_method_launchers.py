@@ -66,7 +66,9 @@ def test_after_horovods_join_all_ranks_have_the_present_mean(method: str, tmp_pa
 
 @pytest.mark.horovod
 def test_the_common_model_and_the_scripts_hooks_outlive_a_reset_of_horovod(tmp_path: Path) -> None:
-    (discover := tmp_path / "discover.sh").write_text("#!/bin/sh\necho localhost:1\necho 127.0.0.1:1\n")
+    (discover := tmp_path / "discover.sh").write_text(
+        "#!/bin/sh\necho localhost:1\necho 127.0.0.1:1\n"
+    )
     discover.chmod(0o755)
     launcher = BIN / "horovodrun", "--gloo", "-np", 2, "--host-discovery-script", discover
     command = *launcher, *PYTHON, "elastic_horovod", tmp_path
