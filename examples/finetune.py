@@ -3,7 +3,7 @@
     accelerate launch --num-processes 2 examples/finetune.py gpt2 README.md --out runs/finetuned
 
 The model is a name on the hub or a folder. What differs from a script for Accelerate: the
-Accelerator is that of consensus_opt and has a method, and the mean model is tested and saved.
+Accelerator is that of consensus_opt and has a method.
 """
 
 import argparse
@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from consensus_opt import controlled_streaming
+from consensus_opt import auto
 from consensus_opt.integrations.accelerate import Accelerator
 
 parser = argparse.ArgumentParser(formatter_class=argparse.ArgumentDefaultsHelpFormatter)
@@ -26,7 +26,7 @@ parser.add_argument("--batch-size", type=int, default=4, help="sequences per wor
 parser.add_argument("--context", type=int, default=128, help="tokens per sequence")
 options = parser.parse_args()
 
-accelerator = Accelerator(method=controlled_streaming())
+accelerator = Accelerator(method=auto())
 
 tokenizer = AutoTokenizer.from_pretrained(options.model)
 model = AutoModelForCausalLM.from_pretrained(options.model)
@@ -52,10 +52,8 @@ for epoch in range(options.epochs):
         accelerator.backward(model(input_ids=x, labels=x).loss)
         optimizer.step()
         optimizer.zero_grad()
-    with accelerator.averaged():  # every worker holds the mean model
-        accelerator.print(f"epoch {epoch + 1}: test loss {test_loss():.3f}")
+    accelerator.print(f"epoch {epoch + 1}: test loss {test_loss():.3f}")
 
-with accelerator.averaged():
-    if accelerator.is_main_process:
-        accelerator.unwrap_model(model).save_pretrained(options.out)
-        tokenizer.save_pretrained(options.out)
+if accelerator.is_main_process:
+    accelerator.unwrap_model(model).save_pretrained(options.out)
+    tokenizer.save_pretrained(options.out)
