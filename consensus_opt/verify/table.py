@@ -71,7 +71,7 @@ def run(job: VerifyJob, rows: Sequence[Row]) -> bool:
 
 
 def _line(row: Row, state: str, details: str) -> str:
-    return f"{state:<8} {row.name:<38} {details}"
+    return f"{state:<8} {row.name:<43}  {details}"
 
 
 def _first_fault(texts: list[str]) -> str:

@@ -13,7 +13,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt import ConsensusOptimizer
-from consensus_opt.backends import lifelines
+from consensus_opt.backends import ddp_buffers, lifelines
 from consensus_opt.prefix import patches
 from consensus_opt.prefix.options import read_method
 from tests.distributed.backends.test_dead_in_a_change import host_store_on_rank_0
@@ -56,9 +56,10 @@ def drop_optimizers(rank: int, methods: list[str], has_prefix: bool) -> None:
     if has_prefix:
         patches.start(options(methods[0], steps=1000))
     model = network()
-    if has_prefix:  # all its DDPs share one connection for their hooks, and one for their buffers
+    if has_prefix:  # all its DDPs share one connection for their hooks
         train_once(model, *methods, has_prefix)
     await_lifelines()
+    ddp_buffers._channel(dist.group.WORLD)  # like the lifelines, this belongs to the job
     dist.barrier()
     before = resources()
     for method in methods * 2:
