@@ -95,7 +95,9 @@ def horovod() -> None:
     for _ in range(2):
         for number in range(6 + 4 * rank):
             stepping(optimizer)(loss_of(model, rank, number))
-        hvd.broadcast_parameters(model.state_dict(), hvd.join())
+        last = hvd.join()  # as in plain Horovod, the other rank has missed some updates
+        hvd.broadcast_parameters(model.state_dict(), last)
+        hvd.broadcast_optimizer_state(optimizer, last)
     fit(model, stepping(optimizer), rank, range(2), hvd.allgather_object)
 
 

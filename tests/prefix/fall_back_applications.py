@@ -3,7 +3,6 @@
 import sys
 from typing import Any
 
-import pytest
 import torch
 import torch.distributed as dist
 
@@ -58,8 +57,7 @@ def deepspeed() -> None:
 
     restart("controlled_streaming")
     engine = start("offload", offload_optimizer={"device": "cpu"})
-    with pytest.raises(ValueError, match=r"data differ.*cannot change.*offload_optimizer"):
-        fit(engine, is_sorted=True)
+    assert set(fit(engine, is_sorted=True)) == {"="}
 
 
 if __name__ == "__main__":

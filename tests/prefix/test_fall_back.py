@@ -286,5 +286,5 @@ def test_deepspeed(tmp_path: Path) -> None:
     launcher = BIN / "torchrun", "--standalone", "--nproc-per-node", 2, "-m", MODULE
     said = lines_of(output_of(*RUN, "--method=local_sgd(2)", *launcher, "deepspeed", tmp_path))
     assert said["frozen"].count("as ReLoRA does") == 1
-    assert "low-rank gradients cannot serve" in said["offload"]
+    assert "controlled_streaming selects low_rank_gradients" in said["offload"]
     assert FALLS_BACK not in said["offload"]
