@@ -75,7 +75,8 @@ def test_the_error_names_the_step_the_barrier_and_the_prefix_that_works(launcher
     line = next(each for each in job.output.splitlines() if "RankMismatchError" in each)
     in_step, in_script = line.split("and rank 1 waits in ")
     assert "test_deadlocks.py" in in_step
-    assert "(optimizer.step())" in in_step
+    has_buffers_to_broadcast = launcher == "torchrun"  # DDP asks about them in the forward pass
+    assert ("(loss = model(" if has_buffers_to_broadcast else "(optimizer.step())") in in_step
     assert "(library.barrier()  # as before a save)" in in_script
     assert ADVICE in in_script
 

@@ -150,7 +150,7 @@ def equal_gradients(rank: int) -> list[tuple[dict[str, float], list[str]]]:
     patches.start(options("local_sgd(2)"))
     found = []
     for averages in False, True:
-        ddp = DDP(network())
+        ddp = DDP(network(), broadcast_buffers=False)  # these would be the script's bytes too
         optimizer = adam(ddp)
         torch.manual_seed(0)
         with warnings.catch_warnings(record=True) as caught:

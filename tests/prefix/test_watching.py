@@ -39,7 +39,8 @@ def test_a_healthy_job_logs_its_start_its_choice_and_its_summary(method: str) ->
     pattern = rf"At step \d+, auto\(\) (?:{facts})\. It chooses --method '(.+)'\."
     assert all(re.fullmatch(pattern, each) for each in choices), output
     assert len(choices) == 1 or (choices and method == "auto"), output  # its times may change
-    assert ending.startswith("Training with AdamW ended at step 80.")
+    subject = "AdamW" if method == "wrapped" else "DistributedDataParallel"  # its hook sends
+    assert ending.startswith(f"Training with {subject} ended at step 80.")
     assert re.match(r"Time: 80 steps took [\d.]+ s", time)
     assert model.startswith("Model: ")
     assert ("to measure the link" in link) == (method == "auto")

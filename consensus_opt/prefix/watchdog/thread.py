@@ -163,7 +163,7 @@ def _describe(standstills: Mapping[int, Standstill]) -> str:
         elif each.awaited[0].name:
             activity = f"waits in {each.awaited[0].name},"
         else:
-            activity = "waits for the other workers in the optimizer's step,"
+            activity = "waits for the other workers,"
         first_ranks.setdefault(f"{activity} at {each.place}", rank)
     return ", and ".join(f"rank {rank} {text}" for text, rank in first_ranks.items())
 
