@@ -50,7 +50,10 @@ class Run:
         """Return this run; raise `LaunchError` if it failed."""
         if self.status:
             line = " ".join(self.command)
-            raise LaunchError(f"{line} ended with status {self.status}:\n{self.output[-6000:]}")
+            shown = self.output
+            if len(shown) > 8000:  # the cause may stand before a long traceback of the launcher
+                shown = f"{shown[:2000]}\n...\n{shown[-6000:]}"
+            raise LaunchError(f"{line} ended with status {self.status}:\n{shown}")
         return self
 
 

@@ -227,7 +227,6 @@ def test_the_command_makes_each_run_once(
     monkeypatch.setitem(TASKS, "language-model", replace(TASKS["muon"], steps=4))
     monkeypatch.setattr(rows, "ROWS", [Row("language-model", 2)])
     monkeypatch.setattr(rows, "QUANTIZED_ROWS", [])
-    monkeypatch.setattr(rows, "AUTO_ROWS", [])
     monkeypatch.setattr(rows, "LOW_RANK_ROWS", [])
     file = tmp_path / "runs.json"
     arguments = [f"--json={file}", "--tasks=language-model", "--workers=2", "--seeds=3"]

@@ -1,6 +1,7 @@
 """The examples train, on tiny data: one job under each launcher, the others in ranks of tests."""
 
 import io
+import os
 import re
 import runpy
 import sys
@@ -149,10 +150,12 @@ def fine_tune(rank: int, model: str, out: str, arguments: Sequence[str]) -> tupl
     dist.barrier()
     path = str(EXAMPLES / "finetune.py")
     sys.argv = [path, *arguments]
+    os.environ |= {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": "2"}  # as a launcher
+    os.environ |= {"LOCAL_WORLD_SIZE": "2", "ACCELERATE_USE_CPU": "true"}
     with redirect_stdout(io.StringIO()) as output:
         names = runpy.run_path(path, run_name="__main__")
     dist.barrier()
-    names["model"].load_state_dict(GPT2LMHeadModel.from_pretrained(out).state_dict())
+    names["model"].module.load_state_dict(GPT2LMHeadModel.from_pretrained(out).state_dict())
     return names["test_loss"](), output.getvalue()
 
 

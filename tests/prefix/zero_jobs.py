@@ -252,6 +252,7 @@ def quantized() -> None:
     engine = make(Setup(2, lambda groups, lr: torch.optim.AdamW(groups[::-1], lr)))
     with pytest.raises(RuntimeError, match=r"3\.weight in parameter group 0.*--replica-size 2"):
         engine.load_checkpoint(place("plain", "2"))
+    dist.barrier()  # the other rank may still be removing the folder of that conversion
     if RANK == 0:
         lost = shutil.ignore_patterns("zero_pp_rank_1*")
         shutil.copytree(place("plain", "2"), FOLDER / "incomplete", ignore=lost)

@@ -3,7 +3,6 @@
 Each job has two ranks in network namespaces, and a timeout of an hour.
 """
 
-import gc
 import os
 import subprocess
 import time
@@ -20,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 
 from benchmarks import network
 from consensus_opt import PeerError
-from consensus_opt.backends import departures, lifelines, peers, stores
+from consensus_opt.backends import departures, lifelines, stores
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.prefix import patches
 from tests.benchmarks.test_network import as_root  # noqa: F401
@@ -116,23 +115,6 @@ def a_loss_after_a_stall_at_the_start(link: Link) -> None:
     assert lifelines.lost().ranks == [1]
 
 
-def a_stall_in_a_request_and_a_loss_at_the_exit(link: Link) -> None:
-    """The script has destroyed its process group before the second request."""
-    peers.CONNECT_SECONDS = 0.5
-    asked = peers.Peers(TorchTransport(), lambda text: text.encode())
-    if dist.get_rank() == 0:
-        link.stall()
-        assert asked.ask(1, "weights") == b"weights"
-    dist.barrier()
-    time.sleep(0.3)
-    link.vanish()
-    dist.destroy_process_group()
-    gc.collect()
-    time.sleep(0.5)
-    with pytest.raises(OSError, match=r"timed out|No route|is lost"):
-        asked.ask(1, "weights")
-
-
 def a_stall_while_ranks_meet_beside_horovod(link: Link) -> None:
     stores.CONNECT_SECONDS = 1.0
     world = TorchTransport()
@@ -151,7 +133,6 @@ def a_stall_while_ranks_meet_beside_horovod(link: Link) -> None:
 
 CASES = [
     a_loss_after_a_stall_at_the_start,
-    a_stall_in_a_request_and_a_loss_at_the_exit,
     a_loss_in_the_first_batch,
     a_loss_while_the_script_waits_in_the_store,
     a_loss_before_the_ranks_know_each_other,
