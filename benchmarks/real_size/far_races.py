@@ -111,7 +111,7 @@ class Course:
         if self.is_headline:
             return [AUTO, *(self._stretched(runs, each) for each in best), FP16]
         if self.round_trip:  # the trials do not show it, and SparseLoCo sends the fewest messages
-            return [AUTO, *far_rivals.BEHIND_ROUND_TRIP, self._stretched(runs, best[0])]
+            return [AUTO, self._stretched(runs, best[0])]
         return [AUTO, self._stretched(runs, self.best(runs, best))]
 
     def race(self, runs: Sequence[Run]) -> FarRace | None:

@@ -136,7 +136,7 @@ def overview(runs: Sequence[Run]) -> str:
             ratios = {name: f"{fmean(each.seconds) / alone:.2f}" for name, each in by_name.items()}
             last = f"{_each(ours.differences, '+.3f')}; {_bytes(ours.losses, course.task)}"
             rows.append([course.title, *(ratios.get(name, "") for name in _FASTEST), last])
-    last = "`auto`: loss minus DDP's; bytes"
+    last = f"{AUTO.title}: loss minus DDP's; bytes"
     return (
         report.markdown(["time to DDP's loss ÷ no network", *_FASTEST, last], rows) if rows else ""
     )

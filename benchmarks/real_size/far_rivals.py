@@ -31,15 +31,11 @@ def _flags(**settings: object) -> str:
     return " ".join(f"--set {key}={json.dumps(value)}" for key, value in settings.items())
 
 
-AUTO = Contender("`auto`", "fp32", prefix="auto")
-"""The unedited script of the baseline under the prefix. It gets no trials."""
-_BUDGET = 'controlled_streaming(max_bytes="link", exact_mean=False, {})'
-_LOW_RANK = 'compress="low_rank", min_share=0.0625, max_share=0.125'
-BEHIND_ROUND_TRIP = (
-    Contender("longer rounds", "fp32", prefix=_BUDGET.format(f"{_LOW_RANK}, round_trip=2")),
-    Contender("signs", "fp32", prefix=_BUDGET.format("max_exchanges=0")),
-)
-"""`auto` waits for a round in every step. These show what it forgoes to keep DDP's loss."""
+AUTO = Contender("`auto` of 0.8.0", "fp32", prefix="auto")
+"""The unedited script of the baseline under the prefix. It gets no trials.
+
+The title names the release that made the stored runs. New runs are of the code in the clone.
+"""
 
 _GPT_OUTER = (0.4, 0.9, 0.5), (0.7, 0.5, 0.5), (0.7, 0.5, 0.8), (1.0, 0.0, 0.5)
 _GPT_TORCHFT = [

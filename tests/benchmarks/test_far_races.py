@@ -140,7 +140,7 @@ def test_the_tables_charge_whole_jobs_and_the_steps_that_a_higher_loss_costs(
         figures = f"480 | +0.050, +0.150 | {share} | 1.00, 2.00 | {ratios}"
         assert row == f"| {contender.title} | {figures} |"
     assert fp16 == "| fp16 | 480 | +0.000, +0.000 | 1/2 | 1.00, 2.00 | 1.52, 2.48 |"
-    assert "| `auto` | 2.3 |\n" in far_report.headline(runs)
+    assert f"| {far_rivals.AUTO.title} | 2.3 |\n" in far_report.headline(runs)
     assert "| SparseLoCo | 2.3 |\n" in far_report.headline(runs)
     assert "| DDP's fp16 hook | **1.7** |" in far_report.headline(runs)
     far_report.draw(tmp_path / "links.png", runs)
