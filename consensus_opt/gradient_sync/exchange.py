@@ -29,6 +29,7 @@ from consensus_opt.gradient_sync.storage import Storage
 from consensus_opt.log import LOG
 from consensus_opt.methods.method import EXACT_BITS
 from consensus_opt.migrations.residuals import Resharding
+from consensus_opt.patching import patched
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.tensors import is_capturing, without_autocast
 from consensus_opt.transports.transport import Done, Pending, SoloTransport, Then, Transport
@@ -278,7 +279,11 @@ class Exchange:
     def waiting(self, device: torch.device) -> Iterator[None]:
         """Time a wait for messages."""
         begun = time.perf_counter()
-        with self._failing_together(), self.timing(device):
+        with (
+            self._failing_together(),
+            self.timing(device),
+            patched(self.checker.log, waits_since=time.monotonic()),
+        ):
             yield
         self.wait_seconds += time.perf_counter() - begun
 

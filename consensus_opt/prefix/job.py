@@ -28,7 +28,14 @@ from consensus_opt.prefix.last_step import Training
 from consensus_opt.prefix.local_steps.supervisor import SUPERVISORS, Supervisor
 from consensus_opt.prefix.local_steps.weights import Weights
 from consensus_opt.prefix.losses import ScriptLosses
-from consensus_opt.prefix.notices import NOTICE_SECONDS, Logs, place, say, say_on_rank_0
+from consensus_opt.prefix.notices import (
+    NOTICE_SECONDS,
+    Logs,
+    explain_wait_for_gradients,
+    place,
+    say,
+    say_on_rank_0,
+)
 from consensus_opt.prefix.options import Options
 from consensus_opt.prefix.watchdog.collectives import ScriptCollectives
 from consensus_opt.prefix.watchdog.thread import Watchdog
@@ -175,6 +182,7 @@ class PrefixedJob:
         if not times_link(optimizer.method):
             parameters = workers.engine.parameters()
             workers.monitor.log.bandwidth = small_probe(workers.context, parameters)
+        explain_wait_for_gradients(optimizer, workers.monitor.log, optimizer.transport)
         if not (workers.has_rounds or self.options.may_change):
             if workers.context.saves_method:
                 self.fall_back("it had done so before its checkpoint")

@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
-from consensus_opt.errors import TIMEOUT
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.prefix.kept_workers import KeptWorkers
@@ -159,8 +158,7 @@ class Training:
         # An adapter's own hook may need total_steps already.
         optimizer._optimizer_step_pre_hooks.move_to_end(hook.id, last=False)  # type: ignore[attr-defined]
         optimizer.register_step_post_hook(partial(self._after_step, progress))
-        timeout = getattr(optimizer.transport.levels()[-1], "timeout", TIMEOUT)
-        explain_long_wait(optimizer.workers.context.guard, timeout)
+        explain_long_wait(optimizer.workers.context.guard, optimizer.transport)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_step(

@@ -7,9 +7,11 @@ from typing import NamedTuple
 
 from consensus_opt.advice import DIVERGING_RANKS
 from consensus_opt.backends import launcher, threads
+from consensus_opt.errors import TIMEOUT
 from consensus_opt.log import LOG, write
 from consensus_opt.rounds.guard import Guard
 from consensus_opt.rounds.monitoring.run_log import RunLog
+from consensus_opt.transports import Transport
 
 NOTICE_SECONDS = 60
 """After this time at the latest, a rank says for what it is waiting."""
@@ -64,19 +66,41 @@ class Logs:
         log.is_muted = self._in_training > _LOGGED_OPTIMIZERS
 
 
-def explain_long_wait(guard: Guard, timeout: float) -> None:
+def explain_long_wait(guard: Guard, transport: Transport) -> None:
     """Name the likely cause if a collective call under this guard lasts long.
 
     The error at the timeout would come too late: the rank that waits in the script's own call has
     begun earlier, so it fails first, and the launcher then kills this one.
     """
-    seconds = min(NOTICE_SECONDS, timeout / 2)
+    seconds = _seconds_until_notice(transport)
     text = (
         f"Rank {place().rank} has waited {seconds:g} s for the other ranks in step(). A rank may "
         "have been stopped, or may evaluate or save alone, or a whole model may be crossing a slow "
         f"link. A lost machine gets a line of its own. {DIVERGING_RANKS}."
     )
     threads.repeat(partial(_say_if_held, seconds, text), guard, seconds / 10, "consensus-opt waits")
+
+
+def explain_wait_for_gradients(owner: object, log: RunLog, transport: Transport) -> None:
+    """Do the same for identical workers, for as long as ``owner`` lives."""
+    seconds = _seconds_until_notice(transport)
+    text = (
+        f"Rank {place().rank} has waited {seconds:g} s for the other ranks' gradients. A rank may "
+        "have been stopped, or may evaluate or save alone, or the link may be very slow. A lost "
+        "machine gets a line of its own."
+    )
+
+    def say_if_waiting(_: object) -> None:
+        since = log.waits_since
+        if since is not None and time.monotonic() - since > seconds:
+            say(text)
+
+    threads.repeat(say_if_waiting, owner, seconds / 10, "consensus-opt waits")
+
+
+def _seconds_until_notice(transport: Transport) -> float:
+    timeout: float = getattr(transport.levels()[-1], "timeout", TIMEOUT)
+    return min(NOTICE_SECONDS, timeout / 2)
 
 
 def _say_if_held(seconds: float, text: str, guard: Guard) -> None:

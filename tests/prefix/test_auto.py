@@ -6,9 +6,11 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 
@@ -52,6 +54,21 @@ def it_needs_no_hidden_optimizer_and_saves_plain_files(rank: int) -> None:
     assert STEPS.hidden_of(optimizer) is None
     assert "consensus" not in str(optimizer.state_dict()["param_groups"])
     assert torch.equal(read(copy.deepcopy(ddp.module)), read(ddp))
+
+
+@CHECKS.add
+def a_rank_that_waits_for_gradients_says_so(rank: int) -> None:
+    store = dist.distributed_c10d._get_default_store()
+
+    def say(text: str) -> None:
+        if text.startswith("Rank 0 has waited"):
+            store.set("notice", text)
+
+    with mock.patch.multiple(notices, NOTICE_SECONDS=0.2, say=say):
+        ddp, optimizer = trained(rank, steps=3)
+        if rank == 1:  # it goes on only when rank 0 has spoken
+            assert b"may have been stopped" in store.get("notice")
+        stepping(optimizer)(loss_of(ddp, rank, 3))
 
 
 @CHECKS.add

@@ -22,6 +22,7 @@ from consensus_opt.patching import patched, wrap
 from consensus_opt.prefix.ddp.start import unequal
 from consensus_opt.prefix.job import PrefixedJob, times_link
 from consensus_opt.prefix.local_steps.obstacles import UNAVERAGED, UnaveragedParameters
+from consensus_opt.prefix.notices import explain_wait_for_gradients
 from consensus_opt.prefix.options import Options
 from consensus_opt.prefix.parameter_keys import by_parameter
 from consensus_opt.transports.link import small_probe
@@ -166,6 +167,7 @@ class PrefixedHook(DDPHook):
         self.load_residuals(self._residuals)
         self._residuals = None
         connection = quantized._connection
+        explain_wait_for_gradients(quantized, connection.log, connection.transport)
         if not times_link(job.options.method):
             connection.log.bandwidth = small_probe(connection, self.ddp()._module_parameters)
         return _CommHook(quantized, quantized_hook)

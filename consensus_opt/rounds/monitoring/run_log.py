@@ -157,6 +157,7 @@ class RunLog:
         self.start_note = ""  # what consensus-opt run adds to the start line
         self.is_muted = False
         self.bandwidth: float | None = None  # of a worker, in the latest probe of its link
+        self.waits_since: float | None = None  # the monotonic time, while gradients are awaited
         self._trainer = ""
         self._job = _NOT_STARTED
         self._is_resumed = False
