@@ -100,6 +100,21 @@ def undisturbed() -> Tensor:
 
 
 @CHECKS.add
+def both_passes_of_a_gradient_cache_get_the_same_weights(rank: int) -> None:
+    restart()
+    ddp = DDP(network())
+    optimizer = adam(ddp)
+    for step in range(STEPS):
+        optimizer.zero_grad()
+        with torch.no_grad():
+            cached = loss_of(ddp, step)
+        loss = loss_of(ddp, step)
+        assert step < 4 or torch.equal(cached, loss), step
+        loss.backward()
+        optimizer.step()
+
+
+@CHECKS.add
 def the_weights_hold_the_mean_of_the_latest_round(rank: int) -> None:
     """The pushes of two workers cancel, so a round leaves their mean as it is."""
     latest = read(network())

@@ -27,6 +27,8 @@ from consensus_opt.rounds.monitoring.script_check import ScriptCheck
 
 _MISSED_PASSES = 3
 """After each of the first misses, modules further inside the model are watched too."""
+_STEPS_OF_A_CACHE = 4
+"""Passes without gradients in so many steps in a row belong to the training, as a cache's do."""
 _IDLE_PASSES = 64
 """An optimizer that misses so many backward passes beyond its usual ones is no longer in use."""
 
@@ -110,6 +112,8 @@ class Supervisor:
         self._usual_passes = 0
         self._missed_passes = 0
         self._has_gradients = False
+        self._has_pass_without_gradients = False  # since the last step
+        self._steps_with_such_passes = 0  # in a row
         SUPERVISORS[self] = None
         workers.context.latest_mean.is_wanted = True
         workers.monitor.checks_unaveraged = False
@@ -231,8 +235,10 @@ class Supervisor:
         if is_backward:
             self._begin_backward()
         if not (is_backward or _may_record_gradients()):
-            yield
-            return
+            self._has_pass_without_gradients = True
+            if self._steps_with_such_passes < _STEPS_OF_A_CACHE:  # it is taken for an evaluation
+                yield
+                return
         with self.common_model.training_pass(is_backward), patched(self, _is_in_pass=True):
             yield
         if is_backward:
@@ -324,6 +330,11 @@ class Supervisor:
             self._passes.find(self._workers.engine.weights() or self._tensors, has_missed=True)
         self._usual_passes = max(self._usual_passes, self._backward_passes)
         self._backward_passes = 0
+        if self._has_pass_without_gradients:
+            self._steps_with_such_passes += 1
+        else:
+            self._steps_with_such_passes = 0
+        self._has_pass_without_gradients = False
 
     def _after_step(self) -> None:
         workers, method = self._workers, self.optimizer.method
