@@ -247,7 +247,7 @@ def test_the_configurations_in_the_guide_to_deepspeed_give_their_methods() -> No
     configs = [json.loads(text) for text in re.findall(r"^```json\n(.*?)^```", page, re.M | re.S)]
     configs += [{"consensus": json.loads(text)} for text in re.findall(r'`({"method".*?)`', page)]
     names = {block.consensus(config, workers=2)[0].name for config in configs}
-    assert names == {"quantized_gradients", "dppf", "controlled_streaming", "consensus_control"}
+    assert names == {"auto", "dppf", "controlled_streaming", "consensus_control"}
 
 
 def test_the_plan_on_the_page_begins_as_its_command_prints(

@@ -18,8 +18,8 @@ def test_ddp_takes_its_forward_passes_and_its_messages_or_else_its_computation()
 
 
 def test_the_bytes_of_probes_are_no_part_of_the_share() -> None:
-    assert summary.link(5e7, 0, 10**9, 0) == "This worker sent 50 MB in all, 5.0% of DDP's 1 GB."
-    assert summary.link(3e8, 25 * 10**7, 10**9, 0) == (
+    assert summary.link(5e7, 0, 10**9) == "This worker sent 50 MB in all, 5.0% of DDP's 1 GB."
+    assert summary.link(3e8, 25 * 10**7, 10**9) == (
         "This worker sent 300 MB in all: 250 MB to measure the link, and otherwise 5.0% of DDP's "
         "1 GB."
     )
