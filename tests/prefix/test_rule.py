@@ -109,8 +109,7 @@ def both_passes_of_a_gradient_cache_get_the_same_weights(rank: int) -> None:
         with torch.no_grad():
             cached = loss_of(ddp, step)
         loss = loss_of(ddp, step)
-        is_known = step > 4  # passes are watched from the end of the first step on
-        assert not is_known or torch.equal(cached, loss), step
+        assert torch.equal(cached, loss), step
         loss.backward()
         optimizer.step()
 
@@ -225,7 +224,7 @@ def no_habit_of_looking_changes_the_training(rank: int) -> None:
             assert_close(exported, outputs_of(model))
             script(copy.deepcopy(model))
         model.train()
-        if step % 4:  # such a call in every step would be that of a gradient cache
+        if step % 4 != 1:  # after the first step, or after each, it would be a gradient cache's
             with torch.no_grad():
                 assert are_equal(model(INPUTS))
         loss_of(model, 0)  # no backward pass follows

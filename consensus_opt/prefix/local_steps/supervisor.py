@@ -112,8 +112,9 @@ class Supervisor:
         self._usual_passes = 0
         self._missed_passes = 0
         self._has_gradients = False
-        self._has_pass_without_gradients = False  # since the last step
-        self._steps_with_such_passes = 0  # in a row
+        # The passes before the first step are not watched, so a cache is assumed at first.
+        self._has_pass_without_gradients = True  # since the last step
+        self._steps_with_such_passes = _STEPS_OF_A_CACHE  # in a row
         SUPERVISORS[self] = None
         workers.context.latest_mean.is_wanted = True
         workers.monitor.checks_unaveraged = False
