@@ -1,6 +1,7 @@
 """``quantized_gradients()`` under any launcher, against its plain reference."""
 
 import copy
+import time
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -53,9 +54,10 @@ def counts_negotiations_as_waiting(wrap: Wrap, rank: int) -> None:
         return real(transport, values)
 
     optimizer._keeper.monitor.sinks = [records.append]
+    clock = SimpleNamespace(perf_counter=lambda: len(gathers), monotonic=time.monotonic)
     with (
         mock.patch.object(BackendTransport, "gather", gather),
-        mock.patch.object(exchange, "time", SimpleNamespace(perf_counter=lambda: len(gathers))),
+        mock.patch.object(exchange, "time", clock),
     ):
         step(called, optimizer, rank, 6)
     assert gathers
