@@ -3,11 +3,11 @@
 DDP rejects a hook whose annotations are strings, so this module must not postpone them.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import cache
-from itertools import count
 from multiprocessing.util import Finalize
-from typing import Any, Literal, NamedTuple, cast
+from typing import Any, Literal, cast
 from warnings import warn
 from weakref import WeakSet
 
@@ -41,7 +41,8 @@ from consensus_opt.transports.raise_on_all_ranks import gather_texts
 from consensus_opt.transports.tensors import is_capturing, without_autocast
 
 
-class _Connection(NamedTuple):
+@dataclass
+class _Connection:
     """The transport and the log of all states that have the same process group and options.
 
     Because they share it, a new DDP opens no socket, and continues the log of the earlier one.
@@ -50,8 +51,8 @@ class _Connection(NamedTuple):
     transport: Transport
     job: JobDescription
     log: RunLog
-    step_numbers: Iterator[int]
     shards: Transport
+    clock: int = 0
 
 
 _CONNECTIONS: dict[tuple[Any, str], _Connection] = {}
@@ -133,7 +134,8 @@ class QuantizedState:
         if not self._announcer.is_announced:  # so that no ConsensusOptimizer averages them again
             self._announcer.claim(ddp._module_parameters)
         connection = self._connection
-        clock = next(connection.step_numbers)
+        connection.clock += 1
+        clock = connection.clock
         connection.log.count_step(clock)
         self._exchange.checker.step = clock + 1
         if connection.job.workers > 1:
@@ -247,7 +249,7 @@ def _connect(ddp: DDP, method: Method, replica_size: ReplicaSize) -> _Connection
         log = RunLog()
         Finalize(None, log.finish, exitpriority=0)  # this prints the summary when Python ends
         job = JobDescription.of(method, transport, shards=SoloTransport())
-        _CONNECTIONS[group, options] = _Connection(transport, job, log, count(1), SoloTransport())
+        _CONNECTIONS[group, options] = _Connection(transport, job, log, SoloTransport())
     return _CONNECTIONS[group, options]
 
 

@@ -222,7 +222,7 @@ class GradientSteps(Keeper):
         return saved
 
     def load(self, saved: dict[str, Any]) -> None:
-        """Load the residuals and the clock, and ignore any state of rounds.
+        """Load the residuals and the counters, and ignore any other state of rounds.
 
         The ranks of a node share no state, so each of them may load alone.
         """
@@ -230,9 +230,8 @@ class GradientSteps(Keeper):
         self.exchange.load(saved["history"].get(RESIDUALS))
         self.are_identical = RESIDUALS in saved["history"] or saved["clock"] == 0
         self._follows_change |= not self.are_identical  # a pickled DDP may still skip its hook
-        rounds = saved["rounds"] if self.context.saves_method else 0
         peak_lr = peak_lr_of(saved) if self.context.saves_method else 0.0
-        self._resume(State(BufferStore(), saved["clock"], rounds, peak_lr=peak_lr))
+        self._resume(State(BufferStore(), saved["clock"], saved["rounds"], peak_lr=peak_lr))
         self.exchange.checker.step = self.state.clock + 1
 
     # ------------------------------------------------------------------ a step

@@ -1,6 +1,7 @@
 """Under ``consensus-opt run``, ``auto`` and the names of streaming keep the workers identical."""
 
 import copy
+import json
 import re
 import sys
 from collections.abc import Callable
@@ -112,6 +113,23 @@ def streaming_trains_as_low_rank_gradients_do_and_says_so(rank: int) -> None:
     restart("controlled_streaming(share=0.125)")
     with saying("controlled_streaming(share=0.125) selects low_rank_gradients(share=0.125) here"):
         assert torch.equal(read(trained(rank)[0]), expected)
+
+
+@CHECKS.add
+def the_clock_of_local_steps_goes_on_and_leaves_the_checkpoint(rank: int) -> None:
+    patches.switch_on(Options.parse(options("local_sgd(2)", steps=2000)))
+    saved = trained(rank, steps=2)[1].state_dict()
+    group = saved["param_groups"][0]
+    group["consensus"] = json.dumps(json.loads(group["consensus"]) | {"clock": 1000})
+
+    restart("low_rank_gradients(share=0.25)")
+    ddp, optimizer = trained(rank, steps=0)
+    optimizer.load_state_dict(saved)
+    records: list[co.RoundRecord] = []
+    with mock.patch.object(patches.job_of_process(), "sinks", return_value=[records.append]):
+        stepping(optimizer)(loss_of(ddp, rank, 0))
+    assert [each.step for each in records] == [1001]
+    assert "consensus" not in optimizer.state_dict()["param_groups"][0]
 
 
 def run_checks(rank: int, checks: dict[str, Callable[[int], None]]) -> Any:

@@ -182,6 +182,7 @@ class LowRankExchange(Exchange):
         if self.place.workers == 1:
             return
         self._regroup(exchanged)
+        self._passes.end_step()
         for group, decisions in self._groups.items():
             if group.is_exchanged:
                 group.watch()

@@ -3,6 +3,9 @@
 A pass is a call of a module in training mode, and later the backward pass through its outputs.
 Between the two the weights are the true ones, so a script may fail, save or write there.
 
+Some scripts evaluate without ``eval()``, and others train with a call under ``no_grad()``, as with
+a gradient cache. Only the latter make such a call in every step, which tells the two apart.
+
 torch's forward hooks miss Ctrl-C, and would stay in a model that the script copies or pickles. So
 the outermost modules are wrapped where ``Module.compile()`` wraps them, which has neither fault.
 """
@@ -25,6 +28,8 @@ from consensus_opt.transports.tensors import is_capturing
 _CALL = "_compiled_call_impl"
 _DEEPEST = 2
 """If passes are missed, modules down to so many levels below the outermost are wrapped too."""
+_STEPS_OF_A_CACHE = 4
+"""Calls without gradients in so many steps in a row belong to the training."""
 
 type LookAhead = Callable[[bool], AbstractContextManager[None]]
 """Returns a block in which the weights have their offsets; True stands for a backward pass."""
@@ -39,6 +44,9 @@ class Passes:
         self._wrapped: list[_Call] = []
         self._depth = 0
         self._device = torch.device("cpu")
+        # The calls before the first step are not watched, so a cache is assumed at first.
+        self._has_call_without_gradients = True  # in this step
+        self._steps_with_such_calls = _STEPS_OF_A_CACHE  # in a row
 
     def find(self, parameters: Iterable[Tensor], has_missed: bool = False) -> None:
         """Wrap the outermost modules that hold these parameters."""
@@ -64,6 +72,14 @@ class Passes:
             if not hasattr(p, "ds_tensor")  # ZeRO-3 gathers and frees it in the pass
         ]
 
+    def end_step(self) -> None:
+        """Count the steps in a row that have had a call without gradients."""
+        if self._has_call_without_gradients:
+            self._steps_with_such_calls += 1
+        else:
+            self._steps_with_such_calls = 0
+        self._has_call_without_gradients = False
+
     def remove(self) -> None:
         while self._wrapped:
             self._wrapped.pop().remove()
@@ -75,6 +91,10 @@ class Passes:
             return None
         if torch._C._is_tracing() or is_capturing(self._device):
             return None
+        if not _may_record_gradients():
+            self._has_call_without_gradients = True
+            if self._steps_with_such_calls < _STEPS_OF_A_CACHE:
+                return None
         return self._enter(is_backward=False)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -153,6 +173,16 @@ class _Call:
 
 
 skip_code(_Call.__call__.__code__)  # Dynamo may inline it, but must not compile it alone
+
+
+def _may_record_gradients() -> bool:
+    """Tell whether this call records gradients, now or when reentrant checkpointing repeats it.
+
+    The latter runs inside an autograd function, which unlike ``no_grad()`` turns off the forward
+    mode too.
+    """
+    is_in_function = not (torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled())
+    return torch.is_grad_enabled() or is_in_function
 
 
 def _prepend_hook(tensor: Tensor, hook: Callable[[Tensor], None]) -> None:

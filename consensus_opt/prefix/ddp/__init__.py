@@ -14,11 +14,14 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.optim import Optimizer
 
 from consensus_opt.backends.ddp_hook import HOOKS, DDPHook, find_hook
 from consensus_opt.gradient_sync.hook import QuantizedState, connected_state, quantized_hook
+from consensus_opt.migrations.state_dicts import upgrade
 from consensus_opt.optimizer.connection import Connection
-from consensus_opt.patching import patched, wrap
+from consensus_opt.optimizer.state_dicts import take_carried
+from consensus_opt.patching import instances, patched, wrap
 from consensus_opt.prefix.ddp.start import unequal
 from consensus_opt.prefix.job import PrefixedJob, times_link
 from consensus_opt.prefix.local_steps.obstacles import UNAVERAGED, UnaveragedParameters
@@ -167,10 +170,26 @@ class PrefixedHook(DDPHook):
         self.load_residuals(self._residuals)
         self._residuals = None
         connection = quantized._connection
+        connection.clock = max(connection.clock, _take_saved_clock(self.ddp()))
         explain_wait_for_gradients(quantized, connection.log, connection.transport)
         if not times_link(job.options.method):
             connection.log.bandwidth = small_probe(connection, self.ddp()._module_parameters)
         return _CommHook(quantized, quantized_hook)
+
+
+def _take_saved_clock(ddp: DDP) -> int:
+    """Return the step of a checkpoint from local steps that an optimizer of this DDP has loaded.
+
+    It leaves the optimizer, because later checkpoints would carry it on unchanged.
+    """
+    parameters = set(map(id, ddp._module_parameters))
+    clocks = [0]
+    for optimizer in instances(Optimizer):
+        groups = vars(optimizer).get("param_groups", ())
+        is_of_ddp = any(id(p) in parameters for group in groups for p in group["params"])
+        if is_of_ddp and (saved := take_carried(optimizer)):
+            clocks.append(upgrade(saved)["clock"])
+    return max(clocks)
 
 
 def holding(parameters: Sequence[Tensor]) -> list[PrefixedHook]:

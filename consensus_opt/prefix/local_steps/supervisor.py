@@ -27,8 +27,6 @@ from consensus_opt.rounds.monitoring.script_check import ScriptCheck
 
 _MISSED_PASSES = 3
 """After each of the first misses, modules further inside the model are watched too."""
-_STEPS_OF_A_CACHE = 4
-"""Passes without gradients in so many steps in a row belong to the training, as a cache's do."""
 _IDLE_PASSES = 64
 """An optimizer that misses so many backward passes beyond its usual ones is no longer in use."""
 
@@ -112,9 +110,6 @@ class Supervisor:
         self._usual_passes = 0
         self._missed_passes = 0
         self._has_gradients = False
-        # The passes before the first step are not watched, so a cache is assumed at first.
-        self._has_pass_without_gradients = True  # since the last step
-        self._steps_with_such_passes = _STEPS_OF_A_CACHE  # in a row
         SUPERVISORS[self] = None
         workers.context.latest_mean.is_wanted = True
         workers.monitor.checks_unaveraged = False
@@ -235,11 +230,6 @@ class Supervisor:
     def _training_pass(self, is_backward: bool) -> Iterator[None]:
         if is_backward:
             self._begin_backward()
-        if not (is_backward or _may_record_gradients()):
-            self._has_pass_without_gradients = True
-            if self._steps_with_such_passes < _STEPS_OF_A_CACHE:  # it is taken for an evaluation
-                yield
-                return
         with self.common_model.training_pass(is_backward), patched(self, _is_in_pass=True):
             yield
         if is_backward:
@@ -331,11 +321,7 @@ class Supervisor:
             self._passes.find(self._workers.engine.weights() or self._tensors, has_missed=True)
         self._usual_passes = max(self._usual_passes, self._backward_passes)
         self._backward_passes = 0
-        if self._has_pass_without_gradients:
-            self._steps_with_such_passes += 1
-        else:
-            self._steps_with_such_passes = 0
-        self._has_pass_without_gradients = False
+        self._passes.end_step()
 
     def _after_step(self) -> None:
         workers, method = self._workers, self.optimizer.method
@@ -380,16 +366,6 @@ class Supervisor:
         self.optimizer.set_method(self._job.options.method)
         self.common_model.release()
         self._passes.remove()
-
-
-def _may_record_gradients() -> bool:
-    """Tell a training pass from the evaluation of a script that does not call ``eval()``.
-
-    Reentrant checkpointing records them later. It runs inside an autograd function, which unlike
-    ``no_grad()`` turns off the forward mode too.
-    """
-    is_in_function = not (torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled())
-    return torch.is_grad_enabled() or is_in_function
 
 
 def _ranks_of_worker(workers: Workers) -> set[int]:

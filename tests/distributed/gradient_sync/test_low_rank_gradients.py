@@ -327,9 +327,16 @@ class Interruptible(nn.Module):
             raise self.error
 
 
+def step_with_cache(job: Job, step: int) -> None:
+    with torch.no_grad():
+        job.loss(step)
+    job.step(step)
+
+
 def passes(rank: int) -> Tensor:
     net = Interruptible()
-    job = Job(rank, low_rank_gradients(), net).train(steps=12)
+    job = Job(rank, low_rank_gradients(), net)
+    job.train(partial(step_with_cache, job), steps=12)
     true, weight = job.weights, net.layers[0].weight
     x, _ = batch(0, 0)
     net.seen.clear()
@@ -362,6 +369,24 @@ def passes(rank: int) -> Tensor:
 
 def test_offsets_exist_only_inside_training_passes_also_after_an_error() -> None:
     assert torch.equal(*run_ranks(2, passes))
+
+
+def evaluations_in_training_mode(rank: int) -> None:
+    net = Interruptible()
+    job = Job(rank, low_rank_gradients(), net).train(steps=12)
+    x, _ = batch(0, 0)
+    for step, without_gradients in enumerate([torch.no_grad, torch.inference_mode], 12):
+        with without_gradients():
+            net(x)
+        assert torch.equal(net.seen[-1], net.layers[0].weight)
+        job.step(step)
+
+    checkpoint(net, x.requires_grad_(), use_reentrant=True)
+    assert not torch.equal(net.seen[-1], net.layers[0].weight)
+
+
+def test_an_evaluation_without_eval_gets_no_offsets() -> None:
+    assert run_ranks(2, evaluations_in_training_mode) == [None, None]
 
 
 def later_stage(rank: int) -> None:
