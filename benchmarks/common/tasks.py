@@ -70,12 +70,6 @@ class Task:
         return torch.stack([loss(model.eval()(x), y) for x, y in pieces]).mean().item()
 
 
-def lengthened(task: Task, factor: float) -> Task:
-    """Return the task with so many times the steps, and as many steps of warm-up as before."""
-    warm_up = task.warm_up and task.warm_up / factor
-    return replace(task, steps=round(factor * task.steps), warm_up=warm_up)
-
-
 def loss(logits: Tensor, targets: Tensor) -> Tensor:
     """Return the cross-entropy of images or of tokens."""
     return cross_entropy(logits.flatten(0, -2), targets.flatten())

@@ -1,7 +1,7 @@
-"""What a step of `controlled_streaming()` and of `quantized_gradients()` costs on GPUs.
+"""What quantized and low-rank gradients cost a step on GPUs, under one launcher.
 
-These are the trainings of `benchmarks.step_cost`, with the recommended lines under one launcher.
-Control is held at its usual levels, so that timings repeat.
+The models have the parameters and the step times of ResNet-50 and ViT-B. Their gradients are noise,
+from which control could not choose ranks, so `share=` fixes them.
 
 `make gpu` runs this on one node, whose ranks form two workers. To measure your network, start it on
 all nodes with the launcher and options of your training; each node is then a worker:
@@ -17,7 +17,8 @@ import gc
 import os
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import torch
 from torch import nn
@@ -28,12 +29,13 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 import consensus_opt as co
 from benchmarks.common.measuring import command_line, medians, write_json
 from benchmarks.common.report import markdown
+from benchmarks.common.shapes import Shapes, resnet50, vit_b
 from benchmarks.gpu.paced import Paced, batch_for
-from benchmarks.step_cost.models import MODELS, Model
 from benchmarks.train.launch import Worker, launch
 from consensus_opt.backends.launcher import local_size
 from consensus_opt.compression.gradients import self_check as quantized
-from consensus_opt.compression.parameters.self_check import has_kernels
+from consensus_opt.compression.gradients.low_rank import self_check as low_rank
+from consensus_opt.gradient_sync.low_rank.control import Reading
 
 LAUNCHERS = {
     "torchrun": ("torch", "torchrun", "torch"),
@@ -44,12 +46,30 @@ LAUNCHERS = {
 """For each one the package that it needs, its kind in `launchers`, and its engine in `launch`."""
 STEPS = {"cuda": 8, "cpu": 3}
 """By device, the steps of a timing."""
-TIMINGS = "fp32", "fp16", "background", "background, awaited", "waiting"
-"""The launcher's own all-reduce, and our steps; each is compared with steps without rounds."""
-QUANTIZED = "quantized gradients"
-_MEASURABLE = 0.03
-"""The share of a step that an awaited round has to take, for its hidden share to mean something."""
+DTYPES = "fp32", "fp16"
+"""Those of the launcher's own all-reduce."""
+METHODS = {
+    "quantized gradients": co.quantized_gradients(),
+    "low-rank gradients": co.low_rank_gradients(share=1 / 16),
+}
+ALONE = "no network"
+"""A step in which the workers send each other nothing."""
+_WARM_UP = 3
+"""So many timings are left out, because low-rank gradients send 4 bits in their first steps."""
 
+
+class Model(NamedTuple):
+    """Its parameters, its optimizer, and the seconds of its forward and backward pass."""
+
+    shapes: Shapes
+    optimizer: Callable[..., torch.optim.Optimizer]
+    seconds: float
+
+
+MODELS = {
+    "ResNet-50": Model(resnet50(), partial(torch.optim.SGD, momentum=0.9), 0.07),
+    "ViT-B": Model(vit_b(), torch.optim.AdamW, 0.13),
+}
 Training = tuple[Callable[[], None], Any]
 """A step, and its `ConsensusOptimizer` if it has one."""
 
@@ -117,12 +137,12 @@ def _all_reduce_on_host(worker: Worker, model: Paced) -> None:
 
 
 def measure(worker: Worker, model: Model) -> dict[str, Any]:
-    """Return the seconds of a step without rounds, with `QUANTIZED`, and of the `TIMINGS`."""
+    """Return the seconds of a step `ALONE`, with the `METHODS`, and with the `DTYPES`."""
     steps, is_on_gpu = STEPS[worker.device.type], worker.device.type == "cuda"
     ranks = local_size() or worker.size
-    workers = max(2, worker.size // ranks)
     replica_size = "node" if ranks < worker.size else worker.size // 2
-    shapes = model.shapes if is_on_gpu else [(min(each[0], 300),) for each in model.shapes[:8]]
+    small = [tuple(min(side, 128) for side in shape) for shape in model.shapes[:8]]
+    shapes = model.shapes if is_on_gpu else small
     batch = batch_for(model.seconds / len(shapes), worker.device) if is_on_gpu else 1
     torch.manual_seed(worker.rank)
 
@@ -130,31 +150,28 @@ def measure(worker: Worker, model: Model) -> dict[str, Any]:
         network = Paced(shapes, batch, worker.device)
         return set_up(worker, network, model.optimizer(network.parameters(), lr=1e-4), **options)
 
-    def run(step: Callable[[], None], optimizer: Any, awaits: bool = False) -> None:
-        for number in range(1, steps + 1):
+    def run(step: Callable[[], None]) -> None:
+        for _ in range(steps):
             step()
-            if optimizer is not None and (awaits or number == steps):
-                optimizer.connect()  # waits for the round in flight
 
-    methods = {"no rounds": co.local_sgd(1 << 20), **model.levels(workers)}
-    methods[QUANTIZED] = co.quantized_gradients()
-    streamed = {n: start(ours, method=m, replica_size=replica_size) for n, m in methods.items()}
-    dtypes = TIMINGS[: 1 if worker.engine == "mpi" else 2]
-    trainings = streamed | {dtype: start(theirs, dtype=dtype) for dtype in dtypes}
-    actions = {name: partial(run, *each) for name, each in trainings.items()}
-    actions["background, awaited"] = partial(run, *streamed["background"], awaits=True)
-    seconds = {n: s / steps for n, s in medians(worker.transport, actions, 3, warm_up=1).items()}
-    for _, optimizer in streamed.values():
-        with optimizer.averaged():  # no message stays in flight
-            pass
-    optimizer = streamed["waiting"][1]
-    return seconds | {
-        "mean": model.mean_step(workers, seconds["background"], seconds["waiting"]),
-        "workers": f"{optimizer.transport.size} x {worker.size // optimizer.transport.size}",
-        "rounds": optimizer.rounds,
-        "kernels": is_on_gpu
-        and has_kernels(worker.device)
-        and quantized.has_kernels(worker.device),
+    methods = {ALONE: co.local_sgd(1 << 20), **METHODS}
+    trainings = {
+        name: start(ours, method=method, replica_size=replica_size)
+        for name, method in methods.items()
+    }
+    dtypes = DTYPES[: 1 if worker.engine == "mpi" else 2]
+    trainings |= {dtype: start(theirs, dtype=dtype) for dtype in dtypes}
+    actions = {name: partial(run, step) for name, (step, _) in trainings.items()}
+    seconds = medians(worker.transport, actions, 3, warm_up=_WARM_UP)
+    _, optimizer = trainings[ALONE]
+    optimizer.synchronize()
+    workers = optimizer.transport.size
+    has_kernels = is_on_gpu and all(
+        each.has_kernels(worker.device) for each in (quantized, low_rank)
+    )
+    return {name: each / steps for name, each in seconds.items()} | {
+        "workers": f"{workers} x {worker.size // workers}",
+        "kernels": has_kernels,
     }
 
 
@@ -162,15 +179,15 @@ def measure_all(worker: Worker) -> dict[str, Any]:
     """Measure one model after the other."""
     found = {}
     for name, model in MODELS.items():
-        found[name] = measure(worker, model)
+        with patch.object(Reading, "obstacle", None):
+            found[name] = measure(worker, model)
         gc.collect()  # hooks hold the trainings in cycles
     return found
 
 
 def table(results: Mapping[str, Mapping[str, Any]]) -> str:
-    """Return a Markdown table of what `measure_all` found; steps are multiples of "no rounds"."""
-    headings = ["launcher", "model", "workers x ranks", "kernels", "no rounds"]
-    headings += [*TIMINGS, "mean", "hidden", QUANTIZED]
+    """Return a Markdown table of what `measure_all` found; steps are multiples of `ALONE`."""
+    headings = ["launcher", "model", "workers x ranks", "kernels", ALONE, *DTYPES, *METHODS]
     rows = []
     for launcher, found in results.items():
         cells = [[name, *_cells(found[name])] for name in MODELS if name in found]
@@ -180,13 +197,10 @@ def table(results: Mapping[str, Mapping[str, Any]]) -> str:
 
 
 def _cells(found: Mapping[str, Any]) -> list[str]:
-    none, streamed, awaited = (found[each] for each in ("no rounds", *TIMINGS[2:4]))
-    is_measurable = awaited - none > _MEASURABLE * none
-    hidden = f"{(awaited - streamed) / (awaited - none):.0%}" if is_measurable else "too short"
-    ratios = (f"{found[each] / none:.2f}" if each in found else "" for each in (*TIMINGS, "mean"))
+    alone = found[ALONE]
+    ratios = (f"{found[each] / alone:.2f}" if each in found else "" for each in (*DTYPES, *METHODS))
     kernels = "fused" if found["kernels"] else "plain"
-    in_few_bits = f"{found[QUANTIZED] / none:.2f}"
-    return [found["workers"], kernels, f"{1000 * none:.1f} ms", *ratios, hidden, in_few_bits]
+    return [found["workers"], kernels, f"{1000 * alone:.1f} ms", *ratios]
 
 
 def setting(device: str) -> str:

@@ -13,16 +13,19 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from benchmarks import network
+from benchmarks.common import models
 from benchmarks.common.contenders import size_in_bytes
 from benchmarks.common.measuring import Action, medians
+from benchmarks.common.tasks import CONTEXT, LANGUAGE_MODEL
 from benchmarks.nodes.pace import SECONDS, Pace
 from benchmarks.nodes.steps import NO_ROUNDS, Step, engine_config, step_of, step_of_engine, wrap
-from benchmarks.tolerances.tasks import TASKS
 from consensus_opt import quantized_gradients
 from consensus_opt.integrations.environment import place
 from consensus_opt.transports import Transport
 
-TASK = replace(TASKS["language_model"], lr=1e-6, batch=4)
+TASK = replace(
+    LANGUAGE_MODEL, model=partial(models.GPT, CONTEXT, width=208), steps=384, lr=1e-6, batch=4
+)
 WARM_UP = 3
 DDP_BUCKETS = 12
 """With DDP's default of 25 MB, a ViT-B has 13 buckets, and this model two."""

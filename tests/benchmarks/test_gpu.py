@@ -78,25 +78,23 @@ def test_the_recommended_lines_are_timed_under_each_launcher(
     status = gpu.main(["--device=cpu", f"--ranks={ranks}", "--checks", launcher])
     shown = capsys.readouterr().out
     assert status == 0, shown
-    assert '"rounds": 13' in shown  # one before the first step, and one in each
+    assert all(f'"{name}": ' in shown for name in hidden.METHODS)
     assert shown.splitlines()[-1].startswith(f"| {launcher} | ViT-B | 2 x {ranks // 2} | plain | ")
 
 
-def test_the_table_gives_the_hidden_share_of_a_round() -> None:
-    def timed(*seconds: float) -> dict[str, object]:
-        names = "no rounds", "fp32", *hidden.TIMINGS[2:], "mean"
-        fixed = {"workers": "2 x 8", "kernels": True, hidden.QUANTIZED: 0.12}
-        return {**fixed, **dict(zip(names, seconds, strict=True))}
-
+def test_the_table_divides_by_the_step_without_a_network() -> None:
+    names = hidden.ALONE, "fp32", *hidden.METHODS
+    timed = dict(zip(names, (0.1, 0.5, 0.12, 0.11), strict=True))
+    timed |= {"workers": "2 x 8", "kernels": True}
     results = {
-        "a": {"ViT-B": timed(0.1, 0.5, 0.11, 0.2, 0.3, 0.15) | {"fp16": 0.4}},
-        "b": {"ViT-B": timed(0.1, 0.5, 0.1, 0.101, 0.2, 0.1) | {"kernels": False}},
+        "a": {"ViT-B": timed | {"fp16": 0.4}},
+        "b": {"ViT-B": timed | {"kernels": False}},
         "c": {"failed": "why"},
     }
     assert hidden.table(results).replace(" ViT-B | 2 x 8 |", "").splitlines()[2:] == [
-        "| a | fused | 100.0 ms | 5.00 | 4.00 | 1.10 | 2.00 | 3.00 | 1.50 | 90% | 1.20 |",
-        "| b | plain | 100.0 ms | 5.00 |  | 1.00 | 1.01 | 2.00 | 1.00 | too short | 1.20 |",
-        "| c | failed |" + 11 * "  |",
+        "| a | fused | 100.0 ms | 5.00 | 4.00 | 1.20 | 1.10 |",
+        "| b | plain | 100.0 ms | 5.00 |  | 1.20 | 1.10 |",
+        "| c | failed |" + 7 * "  |",
     ]
 
 

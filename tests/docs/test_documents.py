@@ -21,7 +21,6 @@ from benchmarks.papers.comparisons import AS_IN_PAPER, TUNED_DDP, TUNED_DPPF
 from benchmarks.quality import tables as quality
 from benchmarks.real_size import far_report
 from benchmarks.real_size import report as real_size
-from benchmarks.step_cost import __main__ as step_cost
 from consensus_opt.cli import main
 from consensus_opt.integrations.autopatch import block
 from tests.docs import training_script
@@ -269,12 +268,6 @@ def test_the_plan_on_the_page_begins_as_its_command_prints(
         assert cost.sub(" N", printed) == cost.sub(" N", line)
         for now, on_page in zip(cost.findall(printed), cost.findall(line), strict=True):
             assert float(now) <= float(on_page), printed
-
-
-def test_the_simulated_steps_have_the_cells_that_the_page_describes() -> None:
-    runs = store.read(ROOT / "benchmarks" / "results" / "step_cost.json")
-    assert "| 21.39 / 10.90 / **1.11** | 22.41 / **1.11** |" in step_cost.table(runs)
-    assert "| 22.41 / **3.21** |" in step_cost.table(runs, is_quantized=True)
 
 
 def test_the_slurm_job_on_the_page_is_that_of_the_examples() -> None:

@@ -6,8 +6,6 @@ from typing import Any
 
 import torch
 
-from benchmarks.simulated_gpu.cluster import Cluster, model_and_optimizer
-from benchmarks.simulated_gpu.streams import Stream
 from consensus_opt import ConsensusOptimizer, Method
 from consensus_opt.backends.route import Route
 from consensus_opt.gradient_sync.buckets import HookedAverager
@@ -16,6 +14,8 @@ from consensus_opt.gradient_sync.layout import Gradient
 from consensus_opt.gradient_sync.steps import ReducingEngine
 from consensus_opt.integrations.deepspeed.gradients import PARTITIONS, ZeROAverager
 from consensus_opt.transports import Transport
+from tests.support.simulated_gpu.cluster import Cluster, model_and_optimizer
+from tests.support.simulated_gpu.streams import Stream
 
 LAYER_SECONDS = 0.002
 

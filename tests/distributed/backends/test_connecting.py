@@ -13,14 +13,14 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from benchmarks.simulated_gpu.cluster import Cluster, model_and_optimizer
-from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
 from consensus_opt import ConsensusOptimizer, PeerError, QuantizedState, local_sgd, quantized_hook
 from consensus_opt.backends import failure_detection, launch_order, node, process_groups, stores
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.patching import patched
 from consensus_opt.transports import HierarchicalTransport, SoloTransport
 from tests.support.harness import run_ranks
+from tests.support.simulated_gpu.cluster import Cluster, model_and_optimizer
+from tests.support.simulated_gpu.device import DEVICE, SimulatedGPU
 
 NO_MEMORY = (
     "NCCL error, unhandled system error\nLast error:\nError while creating shared memory segment\n"

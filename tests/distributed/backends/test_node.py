@@ -21,7 +21,6 @@ from torch import Tensor, nn
 from torch.testing import assert_close
 from torch.utils.checkpoint import checkpoint as recompute
 
-from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
 from consensus_opt import ConsensusOptimizer, PeerError, RankMismatchError, local_sgd
 from consensus_opt.backends import failure_detection, process_groups
 from consensus_opt.backends.gradients.coordinator import Call, in_scripts_call
@@ -33,6 +32,7 @@ from consensus_opt.transports.pipeline import Pipeline
 from tests.support.harness import run_ranks, run_ranks_loosely
 from tests.support.launchers import Checks
 from tests.support.shared_jobs import run_selected
+from tests.support.simulated_gpu.device import DEVICE, SimulatedGPU
 
 LAYERS, WIDTH, STEPS = 4, 8, 5
 CHECKS = Checks()

@@ -13,17 +13,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from benchmarks.simulated_gpu.cluster import (
-    LATENCY,
-    NETWORK,
-    Steps,
-    model_and_optimizer,
-    resnet50,
-    time_host_messages,
-    train,
-)
-from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
-from benchmarks.simulated_gpu.streams import Graph
 from consensus_opt import ConsensusOptimizer, quantized_gradients, streaming
 from consensus_opt.backends import node as node_backend
 from consensus_opt.backends.detect import find_transport
@@ -32,6 +21,17 @@ from consensus_opt.transports.pipeline import is_in_background
 from consensus_opt.transports.transport import Done
 from tests.support.harness import run_ranks
 from tests.support.launchers import RARE_CYCLES, launch, report
+from tests.support.simulated_gpu.cluster import (
+    LATENCY,
+    NETWORK,
+    Steps,
+    model_and_optimizer,
+    resnet50,
+    time_host_messages,
+    train,
+)
+from tests.support.simulated_gpu.device import DEVICE, SimulatedGPU
+from tests.support.simulated_gpu.streams import Graph
 
 STEP, BUCKETS = 0.1, 9
 """Seconds of ResNet-50's passes, of which a round needs 82%; the buckets of its larger half."""

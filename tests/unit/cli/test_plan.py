@@ -5,20 +5,15 @@ import re
 import shlex
 from collections.abc import Callable
 from dataclasses import replace
-from operator import itemgetter
 from textwrap import dedent
 
 import pytest
 import torch
 
-from benchmarks.common import store
-from benchmarks.common.shapes import values
-from benchmarks.real_size import report
-from benchmarks.step_cost.models import MODELS
 from consensus_opt import Method, low_rank_gradients, quantized_gradients
 from consensus_opt.cli import main, units
 from consensus_opt.cli.advice import advise
-from consensus_opt.cli.cluster import BASELINES, Cluster
+from consensus_opt.cli.cluster import Cluster
 from consensus_opt.prefix.options import read_method
 
 PARAMS = 10**8
@@ -159,16 +154,6 @@ def test_a_bound_is_bytes_over_bandwidth_less_what_can_overlap(
 ) -> None:
     assert list(bounds(where).values()) == pytest.approx(seconds, rel=0.005)
     assert "These are bounds, and no predictions" in said(where)
-
-
-def test_no_step_on_the_simulated_gpu_is_below_its_bound() -> None:
-    runs = store.read(report.KEPT.with_name("step_cost.json"))
-    assert len(runs) == 36
-    for run in runs:
-        where = Cluster(*itemgetter("nodes", "gpus", "bandwidth", "latency", "engine")(run["link"]))
-        found = bounds(where, values(MODELS[run["model"]].shapes), run["one node"])
-        assert found[BASELINES[where.engine]] <= 1.02 * run["fp32"], run
-        assert found["quantized_gradients()"] <= 1.02 * run["quantized"], run
 
 
 def test_no_step_is_shorter_than_the_round_trip() -> None:

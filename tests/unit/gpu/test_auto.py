@@ -8,11 +8,11 @@ from typing import Any, NamedTuple
 import pytest
 from quantiphy import Quantity
 
-from benchmarks.simulated_gpu.script import STEP, Script
-from benchmarks.simulated_gpu.streams import Graph
 from consensus_opt import auto
 from tests.support.given_link import methods_of
 from tests.support.harness import run_ranks
+from tests.support.simulated_gpu.script import STEP, Script
+from tests.support.simulated_gpu.streams import Graph
 
 SHAPES = [(1024, 1024), (1024,)]
 

@@ -14,18 +14,6 @@ import pytest
 import torch
 
 from benchmarks.common.shapes import Shapes, gpt2, resnet50, values, vit_b
-from benchmarks.simulated_gpu.cluster import (
-    LATENCY,
-    NVLINK,
-    PCIE,
-    Cluster,
-    Steps,
-    model_and_optimizer,
-    time_host_messages,
-    train,
-)
-from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
-from benchmarks.simulated_gpu.streams import Stream
 from consensus_opt import (
     ConsensusOptimizer,
     Method,
@@ -39,6 +27,18 @@ from consensus_opt import (
 from consensus_opt.backends.base import HostStaging
 from tests.support.harness import run_ranks
 from tests.support.shared_jobs import needs, selected
+from tests.support.simulated_gpu.cluster import (
+    LATENCY,
+    NVLINK,
+    PCIE,
+    Cluster,
+    Steps,
+    model_and_optimizer,
+    time_host_messages,
+    train,
+)
+from tests.support.simulated_gpu.device import DEVICE, SimulatedGPU
+from tests.support.simulated_gpu.streams import Stream
 
 STEP = 0.4
 SMALL: Shapes = [(96, 64), (96,), (33, 7)]

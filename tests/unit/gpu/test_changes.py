@@ -4,9 +4,9 @@ from itertools import pairwise
 
 import pytest
 
-from benchmarks.simulated_gpu.script import Script
 from consensus_opt import controlled_streaming, quantized_gradients
 from tests.support.harness import run_ranks
+from tests.support.simulated_gpu.script import Script
 
 SHAPES = [(256, 256), (256,)] * 2
 METHODS = {

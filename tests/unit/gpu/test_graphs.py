@@ -11,15 +11,15 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from benchmarks.simulated_gpu.cluster import Cluster
-from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
-from benchmarks.simulated_gpu.streams import Graph
 from consensus_opt import Method, quantized_gradients
 from consensus_opt.gradient_sync import stages
 from consensus_opt.rounds import step_timer
 from consensus_opt.transports import Transport
 from tests.support.harness import run_ranks
 from tests.support.simulated_engines import DDP, FSDP
+from tests.support.simulated_gpu.cluster import Cluster
+from tests.support.simulated_gpu.device import DEVICE, SimulatedGPU
+from tests.support.simulated_gpu.streams import Graph
 from tests.unit.gpu.test_streams import METHODS
 
 WARM_UP, REPLAYS = 3, 16

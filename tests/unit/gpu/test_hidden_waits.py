@@ -9,13 +9,13 @@ from unittest import mock
 import pytest
 import torch
 
-from benchmarks.simulated_gpu.device import DEVICE
-from benchmarks.simulated_gpu.script import STEP, Script
 from consensus_opt import RoundRecord, controlled_streaming
 from consensus_opt.methods.tuning import LINK_FILL
 from consensus_opt.rounds.monitoring.job import JobDescription
 from consensus_opt.rounds.step_timer import Lap, Stopwatch
 from tests.support.harness import run_ranks
+from tests.support.simulated_gpu.device import DEVICE
+from tests.support.simulated_gpu.script import STEP, Script
 
 LINK = 100
 SHAPES = [(1024, 1024), (1024,)] * 2

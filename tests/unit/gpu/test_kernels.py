@@ -18,7 +18,6 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from benchmarks.simulated_gpu.device import KERNELS
 from consensus_opt import ConsensusOptimizer, StackedTransport
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.compression.parameters import fused, self_check
@@ -32,6 +31,7 @@ from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.transport import SoloTransport
 from tests.support import one_bit
 from tests.support.harness import run_ranks
+from tests.support.simulated_gpu.device import KERNELS
 
 CPU = torch.device("cpu")
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from benchmarks.simulated_gpu.cluster import LATENCY, Steps, time_host_messages, train
 from consensus_opt import RoundRecord, controlled_streaming
 from tests.support.harness import run_ranks
+from tests.support.simulated_gpu.cluster import LATENCY, Steps, time_host_messages, train
 from tests.unit.gpu.test_budgets import STEP, Job
 
 PARAMS, BANDWIDTH = 1 << 22, 4e5

@@ -9,8 +9,6 @@ from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor
 
 from benchmarks.gpu.models import TASKS
-from benchmarks.simulated_gpu.cluster import Cluster, Steps, model_and_optimizer, train
-from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
 from consensus_opt import low_rank_gradients
 from consensus_opt.compression.gradients.low_rank import fused, self_check
 from consensus_opt.gradient_sync.exchanges import exchange_for
@@ -18,6 +16,8 @@ from consensus_opt.gradient_sync.layout import Gradient
 from consensus_opt.gradient_sync.low_rank import exchange as low_rank_exchange
 from consensus_opt.gradient_sync.low_rank.control import Reading
 from tests.support.harness import run_ranks
+from tests.support.simulated_gpu.cluster import Cluster, Steps, model_and_optimizer, train
+from tests.support.simulated_gpu.device import DEVICE, SimulatedGPU
 
 STEP = 0.07
 READ_ONLY = {"take_rows": 4, "take_columns": 3, "round_factors": 2}

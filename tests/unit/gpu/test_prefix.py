@@ -12,13 +12,13 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from benchmarks.simulated_gpu.cluster import Cluster, Steps, train
-from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
 from consensus_opt import ConsensusOptimizer, Method, dppf, local_sgd
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.local_steps.supervisor import SUPERVISORS
 from consensus_opt.prefix.options import Options
 from tests.support.harness import run_ranks
+from tests.support.simulated_gpu.cluster import Cluster, Steps, train
+from tests.support.simulated_gpu.device import DEVICE, SimulatedGPU
 
 STEP = 0.1
 PERIOD = 4

@@ -6,8 +6,6 @@ import pytest
 import torch
 
 from benchmarks.common.shapes import resnet50, values
-from benchmarks.simulated_gpu.cluster import Cluster, Steps, model_and_optimizer, train
-from benchmarks.simulated_gpu.device import LAUNCH_SECONDS, SimulatedGPU
 from consensus_opt import quantized_gradients
 from consensus_opt.backends.gradients.buckets import Bucket, fill
 from consensus_opt.gradient_sync.checksums import Checksums
@@ -16,6 +14,8 @@ from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.layout import Gradient, bucket_values
 from consensus_opt.transports import SoloTransport
 from tests.support.harness import run_ranks
+from tests.support.simulated_gpu.cluster import Cluster, Steps, model_and_optimizer, train
+from tests.support.simulated_gpu.device import LAUNCH_SECONDS, SimulatedGPU
 
 STEP = 0.07
 

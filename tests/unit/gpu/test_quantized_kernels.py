@@ -12,7 +12,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
 from consensus_opt.compression.gradients import fused, self_check
 from consensus_opt.compression.gradients.codec import BLOCK, Codec, row_bytes
 from consensus_opt.compression.gradients.columns import Run
@@ -20,6 +19,7 @@ from consensus_opt.compression.gradients.fused import FusedCodec
 from consensus_opt.compression.gradients.self_check import codec_for
 from consensus_opt.compression.parameters.blocks import ADDRESSABLE
 from tests.support.harness import run_ranks
+from tests.support.simulated_gpu.device import DEVICE, SimulatedGPU
 from tests.unit.gpu.test_kernels import CPU, use_triton
 
 KERNELS = "encode", "average", "decode"

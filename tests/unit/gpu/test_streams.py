@@ -13,9 +13,6 @@ import torch
 from torch._subclasses.fake_tensor import FakeTensor
 from torch.utils._pytree import tree_map_only
 
-from benchmarks.simulated_gpu.cluster import Cluster
-from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
-from benchmarks.simulated_gpu.streams import Stream
 from consensus_opt import controlled_streaming, local_sgd, quantized_gradients
 from consensus_opt.backends.torch_distributed import Works
 from consensus_opt.gradient_sync import stages
@@ -23,6 +20,9 @@ from consensus_opt.gradient_sync.layout import Gradient
 from tests.support.harness import run_ranks
 from tests.support.shared_jobs import selected
 from tests.support.simulated_engines import DDP, FSDP, ZeRO2, ZeRO3
+from tests.support.simulated_gpu.cluster import Cluster
+from tests.support.simulated_gpu.device import DEVICE, SimulatedGPU
+from tests.support.simulated_gpu.streams import Stream
 
 METHODS = {
     "quantized": quantized_gradients(),

@@ -2,12 +2,12 @@
 
 import pytest
 
-from benchmarks.simulated_gpu.cluster import Cluster
-from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
 from consensus_opt import quantized_gradients
 from consensus_opt.rounds.step_timer import StepTimer
 from tests.support.harness import run_ranks
 from tests.support.simulated_engines import DDP, LAYER_SECONDS
+from tests.support.simulated_gpu.cluster import Cluster
+from tests.support.simulated_gpu.device import DEVICE, SimulatedGPU
 
 LAYERS, STEPS = 24, 4
 

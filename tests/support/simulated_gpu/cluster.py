@@ -16,12 +16,12 @@ from torch.testing._internal.distributed.fake_pg import _create_fake_pg
 
 from benchmarks.common.shapes import Shapes
 from benchmarks.common.shapes import resnet50 as resnet50
-from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
-from benchmarks.simulated_gpu.streams import Stream
 from consensus_opt.backends import process_groups
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.transports import HierarchicalTransport, Pending
 from consensus_opt.transports.transport import Then
+from tests.support.simulated_gpu.device import DEVICE, SimulatedGPU
+from tests.support.simulated_gpu.streams import Stream
 
 NVLINK = 100e9
 PCIE = 7.2e9

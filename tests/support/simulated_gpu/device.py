@@ -28,18 +28,6 @@ from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode, in_kernel_invocation_manager
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from benchmarks.simulated_gpu.allocator import Allocation, Allocator
-from benchmarks.simulated_gpu.caching import CachedResult, is_repeatable, layout_of
-from benchmarks.simulated_gpu.streams import DEVICE as DEVICE
-from benchmarks.simulated_gpu.streams import (
-    CaptureError,
-    Event,
-    Graph,
-    Host,
-    Stream,
-    Timeline,
-    check_capture,
-)
 from consensus_opt.compression.gradients import fused as quantized_fused
 from consensus_opt.compression.gradients import self_check as quantized_check
 from consensus_opt.compression.parameters import fused, self_check
@@ -49,6 +37,18 @@ from consensus_opt.gradient_sync import stages, steps
 from consensus_opt.rounds import link_timer
 from consensus_opt.rounds.agreement import check
 from consensus_opt.transports import pipeline
+from tests.support.simulated_gpu.allocator import Allocation, Allocator
+from tests.support.simulated_gpu.caching import CachedResult, is_repeatable, layout_of
+from tests.support.simulated_gpu.streams import DEVICE as DEVICE
+from tests.support.simulated_gpu.streams import (
+    CaptureError,
+    Event,
+    Graph,
+    Host,
+    Stream,
+    Timeline,
+    check_capture,
+)
 
 LAUNCH_SECONDS = 1e-5
 MEMORY_SPEED = 1.5e12

@@ -1,4 +1,4 @@
-"""A simulated GPU, on which `step_cost` and the tests run the package's CUDA branches.
+"""A simulated GPU, on which the tests run the package's CUDA branches.
 
 `device` replaces ``torch.cuda``, with the help of `streams`, `allocator` and `caching`.
 `cluster` adds NCCL and the links between nodes.

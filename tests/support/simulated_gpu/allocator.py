@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from typing import Any, NamedTuple
 from weakref import finalize
 
-from benchmarks.simulated_gpu.streams import DEVICE, Graph, Stream, Timeline
+from tests.support.simulated_gpu.streams import DEVICE, Graph, Stream, Timeline
 
 
 class Allocation(NamedTuple):

@@ -14,9 +14,6 @@ import torch
 from torch import Tensor
 
 from benchmarks.common.shapes import Shapes, values
-from benchmarks.simulated_gpu.cluster import Cluster, model_and_optimizer, time_host_messages
-from benchmarks.simulated_gpu.device import DEVICE, SimulatedGPU
-from benchmarks.simulated_gpu.streams import Stream
 from consensus_opt import ConsensusOptimizer, Method, RoundRecord
 from consensus_opt.backends.route import Route
 from consensus_opt.gradient_sync.buckets import divide
@@ -27,6 +24,9 @@ from consensus_opt.gradient_sync.steps import ReducingEngine
 from consensus_opt.rounds.monitoring.data_skew import DataSkew
 from consensus_opt.rounds.streaming import meter
 from consensus_opt.transports import Pending, Transport
+from tests.support.simulated_gpu.cluster import Cluster, model_and_optimizer, time_host_messages
+from tests.support.simulated_gpu.device import DEVICE, SimulatedGPU
+from tests.support.simulated_gpu.streams import Stream
 
 STEP = 0.4
 """The seconds that the passes of a step compute."""

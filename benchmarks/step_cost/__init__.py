@@ -1,1 +1,0 @@
-"""What a step costs on the simulated GPU."""

@@ -1,1 +1,0 @@
-"""What each `tolerance` of `controlled_streaming()` sends and costs."""
