@@ -29,7 +29,7 @@ class RoundRecord:
         distance: The consensus distance after the last exchange and before the force, so after an
             all-reduce 0 or DPPF's radius. Streaming methods measure it where the latest gradients
             were computed.
-        distance_source: "exact", or "sketch" for an estimate within 3 %, or 10 % under streaming.
+        distance_source: "exact", or "sketch" for an estimate within 3 %, or 20 % under streaming.
         target: The control's upper bound for the distance; None outside of the controlled phase.
         radius: This worker's distance from the average before a push.
         pull: alpha of this round.
