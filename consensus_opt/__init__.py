@@ -44,14 +44,13 @@ from consensus_opt.methods.steering import Steering
 from consensus_opt.methods.timing import Every, PostLocal, QuadraticSync
 from consensus_opt.migrations import pickles
 from consensus_opt.optimizer import ConsensusOptimizer, Recompute
-from consensus_opt.rounds.monitoring.telemetry import JsonLines, RoundRecord, TensorBoard
 from consensus_opt.topology.graphs import Topology
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports import StackedTransport, Transport
+from consensus_opt.version import __version__ as __version__
+from consensus_opt.worker.log.telemetry import JsonLines, RoundRecord, TensorBoard
 
 pickles.install()
-
-__version__ = "0.9.0.dev0"
 
 __all__ = [
     "AllReduce",

@@ -17,9 +17,9 @@ from torch.nn.functional import cross_entropy
 from consensus_opt.errors import integer
 from consensus_opt.methods.method import Method
 from consensus_opt.optimizer.consensus_optimizer import ConsensusOptimizer
-from consensus_opt.rounds.monitoring.telemetry import Sink
 from consensus_opt.topology.mixing_matrix import check_limit
 from consensus_opt.transports.stacked import StackedTransport
+from consensus_opt.worker.log.telemetry import Sink
 
 Loss = Callable[[Tensor, Tensor], Tensor]
 _SGD = partial(torch.optim.SGD, lr=0.1)

@@ -14,7 +14,8 @@ from benchmarks.elastic.faults import resources
 from benchmarks.elastic.nodes import Node, Site
 from benchmarks.elastic.training import PERIOD, Training, init_process_group
 from consensus_opt import ConsensusOptimizer, Method
-from consensus_opt.elastic.store import STORE, Settings
+from consensus_opt.backends.launcher import STORE
+from consensus_opt.elastic.store import Settings
 
 _TURNS, _BATCH = 80, 16
 _LAYERS, _WIDTH = 16, 2048

@@ -22,8 +22,8 @@ from typing import Any
 
 import torch
 
+from consensus_opt.backends.launcher import STORE
 from consensus_opt.elastic import store
-from consensus_opt.elastic.store import STORE
 
 FORKS = multiprocessing.get_context("forkserver")
 Event = dict[str, Any]

@@ -39,8 +39,8 @@ from benchmarks.gpu import example, hidden, links, losses, steps, verify
 from benchmarks.gpu.steps import synchronizations
 from benchmarks.rounds import runs as rounds_runs
 from benchmarks.train.launch import Worker, launch
+from consensus_opt.backends.launcher import STORE
 from consensus_opt.elastic import store
-from consensus_opt.elastic.store import STORE
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from consensus_opt.verify.job import software
 

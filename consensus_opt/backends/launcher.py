@@ -15,6 +15,9 @@ from warnings import warn
 import torch
 import torch.distributed as dist
 
+STORE = "CONSENSUS_OPT_STORE"
+"""The environment variable that makes a job elastic: the address of its store."""
+
 
 class LaunchInfo(NamedTuple):
     """The rank of this process and the world size, according to a launcher."""

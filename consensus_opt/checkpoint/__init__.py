@@ -30,9 +30,9 @@ from consensus_opt.checkpoint import drafts, folders, model_state, shared
 from consensus_opt.checkpoint.files import check_readable, read, stand_in, write
 from consensus_opt.checkpoint.marks import mark_of, marked, of_all_ranks
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
-from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, raise_on_all_ranks
 from consensus_opt.transports.transport import SoloTransport, Transport
+from consensus_opt.worker.handshake import Call
 
 __all__ = ["latest", "load", "members", "read", "save", "save_mean", "worker_name", "write"]
 

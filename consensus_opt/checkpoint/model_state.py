@@ -14,9 +14,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from consensus_opt.rounds.agreement import handshake
-from consensus_opt.rounds.parameters import WRAPPERS
 from consensus_opt.transports.transport import Transport
+from consensus_opt.worker import handshake
+from consensus_opt.worker.parameters import WRAPPERS
 
 type State = dict[str, Any]
 _OMITTED = "frozen tensor, saved once for all workers: "

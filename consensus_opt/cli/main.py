@@ -7,11 +7,11 @@ from collections.abc import Sequence
 
 import click
 
-from consensus_opt import __version__
 from consensus_opt.cli import doctor, units
 from consensus_opt.cli.cluster_commands import show_check, show_plan, verify
 from consensus_opt.cli.report.command import show_report
 from consensus_opt.prefix.command import run
+from consensus_opt.version import __version__
 lazy from consensus_opt.elastic import secret, store
 
 

@@ -8,10 +8,10 @@ The nodes never unpickle what they receive, and they reject malformed data. Noth
 
 import os
 
-from consensus_opt.elastic.store import STORE
+from consensus_opt.backends.launcher import STORE
 from consensus_opt.methods import Method
-from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.rounds import Rounds
+from consensus_opt.worker.parameters import Inventory
 lazy from consensus_opt.elastic.workers import ElasticWorkers
 
 

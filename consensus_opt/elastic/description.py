@@ -17,8 +17,8 @@ from torch.optim import lr_scheduler
 
 from consensus_opt.elastic.job import Job
 from consensus_opt.rounds.agreement.alignment import layouts
-from consensus_opt.rounds.agreement.handshake import describe
 from consensus_opt.rounds.context import Context
+from consensus_opt.worker.handshake import describe
 
 _INITIAL = "initial_settings"
 """The key of a parameter group that keeps them in checkpoints, as ``initial_lr`` keeps the rate."""

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from consensus_opt.errors import RankMismatchError
-from consensus_opt.rounds.parameters import Inventory, Named
 from consensus_opt.transports.tensors import can_be_averaged, overwrite
+from consensus_opt.worker.parameters import Inventory, Named
 
 _CONTAINERS = {kind.__name__: kind for kind in (Counter, dict, list, tuple, set, bytes)}
 PARTS = {"trainable": set, "groups": list, "order": dict, "optimizer": dict, "stateful": list}

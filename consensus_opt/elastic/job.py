@@ -31,10 +31,10 @@ from consensus_opt.elastic.transport import MemberTransport
 from consensus_opt.elastic.waiter import Interrupted
 from consensus_opt.errors import NotFiniteError, PeerError, RankMismatchError
 from consensus_opt.log import LOG
-from consensus_opt.rounds.agreement.handshake import fingerprint
 from consensus_opt.transports.hierarchical import HierarchicalTransport
 from consensus_opt.transports.raise_on_all_ranks import gather_json, gather_numbers
 from consensus_opt.transports.transport import SoloTransport, Transport
+from consensus_opt.worker.handshake import fingerprint
 
 _ATTEMPTS = 5
 """Failures in a row among the same living nodes, after which the network counts as broken."""

@@ -6,12 +6,11 @@ import torch
 import torch.distributed as dist
 
 from consensus_opt.backends import ddp
-from consensus_opt.backends.launcher import place
+from consensus_opt.backends.launcher import STORE, place
 from consensus_opt.backends.process_groups import job_timeout
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.elastic.job import Job
-from consensus_opt.elastic.store import STORE
 from consensus_opt.errors import TIMEOUT
 from consensus_opt.rounds.context import Context
 from consensus_opt.transports.transport import SoloTransport, Transport

@@ -11,14 +11,12 @@ from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-import consensus_opt
 from consensus_opt.backends.process_groups import LOOPBACK
 from consensus_opt.elastic import schema
 from consensus_opt.elastic.key_values import Server, Store
 from consensus_opt.elastic.roster import Record, Roster
+from consensus_opt.version import __version__
 
-STORE = "CONSENSUS_OPT_STORE"
-"""The environment variable that makes a job elastic: the address of its store."""
 PORT = 29511
 
 
@@ -71,7 +69,7 @@ class Settings(NamedTuple):
 def serve(address: Address, settings: Settings, announce: Callable[[Address], object]) -> None:
     """Hold a store that listens on this address alone, until the process is ended."""
     values = {"roster": "null", "names": "[]", "settings": json.dumps(settings)}
-    values["release"] = json.dumps(consensus_opt.__version__)
+    values["release"] = json.dumps(__version__)
     try:
         # A name stands for its IPv4 address, also if it has one of IPv6, as "localhost" may.
         host = address.host if ":" in address.host else socket.gethostbyname(address.host)
@@ -100,7 +98,7 @@ class Client:
         self._store = Store(address.host, address.port, seconds)
         self._names: list[str] = []
         self._values = self._store.read(["release"])  # as they were last read
-        release, own = self._parse("release", str), consensus_opt.__version__
+        release, own = self._parse("release", str), __version__
         schema.require(release == own, "its release", release, f"this node's, {own!r}")
         if roster := self.read_all()[1]:  # so that a malformed value fails every new connection
             self.read_description(roster.fingerprint)

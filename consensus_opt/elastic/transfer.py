@@ -20,11 +20,11 @@ from consensus_opt.elastic import handover, schema
 from consensus_opt.elastic.chain import Chain, fill
 from consensus_opt.elastic.waiter import Interrupted
 from consensus_opt.errors import PeerError
-from consensus_opt.rounds.agreement.handshake import fingerprint
-from consensus_opt.rounds.parameters import Named
 from consensus_opt.transports.raise_on_all_ranks import gather_json, gather_texts
 from consensus_opt.transports.tensors import can_be_averaged
 from consensus_opt.transports.transport import SoloTransport, Transport
+from consensus_opt.worker.handshake import fingerprint
+from consensus_opt.worker.parameters import Named
 
 _GROWTH = 256
 """How many times its own state a newcomer accepts: L-BFGS gathers 200 copies of the model."""

@@ -17,7 +17,6 @@ from consensus_opt.elastic.store import Address
 from consensus_opt.elastic.waiter import Interrupted
 from consensus_opt.errors import NotFiniteError, PeerError, RankMismatchError
 from consensus_opt.patching import patched
-from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.extensions import control_variates
 from consensus_opt.rounds.fixed_workers import FixedWorkers, Undo
 from consensus_opt.rounds.monitoring import risks
@@ -25,6 +24,7 @@ from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.rounds.state import Period
 from consensus_opt.rounds.streaming.writes import Writes
 from consensus_opt.transports.transport import Transport
+from consensus_opt.worker.handshake import Call
 
 
 class _NotCommitted(Exception):

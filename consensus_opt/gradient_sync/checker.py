@@ -9,12 +9,12 @@ import torch
 from torch import Tensor
 
 from consensus_opt.methods import Method
-from consensus_opt.rounds.monitoring.run_log import RunLog
-from consensus_opt.rounds.monitoring.stragglers import with_step_times
-from consensus_opt.rounds.monitoring.telemetry import RoundRecord
-from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports.tensors import is_capturing
 from consensus_opt.transports.transport import Transport
+from consensus_opt.worker.log.run_log import RunLog
+from consensus_opt.worker.log.stragglers import with_step_times
+from consensus_opt.worker.log.telemetry import RoundRecord
+from consensus_opt.worker.step_timer import StepTimer
 
 
 class PassTimes(NamedTuple):

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from consensus_opt.rounds.agreement.handshake import fingerprint
 from consensus_opt.transports.tensors import in_memory_order, local
+from consensus_opt.worker.handshake import fingerprint
 
 ABSENT = 0
 """Stands for the checksum of a parameter that a rank does not compare."""

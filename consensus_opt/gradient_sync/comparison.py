@@ -32,9 +32,9 @@ from consensus_opt.gradient_sync.checker import PassTimes
 from consensus_opt.gradient_sync.checksums import ABSENT, Checksums
 from consensus_opt.gradient_sync.differences import Header, Rows
 from consensus_opt.gradient_sync.exchange import Exchange
-from consensus_opt.rounds.monitoring.run_log import Difference
 from consensus_opt.transports.tensors import is_capturing
 from consensus_opt.transports.transport import Done, Pending, Then
+from consensus_opt.worker.log.run_log import Difference
 
 INTERVAL = 128
 _EARLY = (2, 3, 5, 16)

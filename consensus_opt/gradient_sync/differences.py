@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from consensus_opt.gradient_sync.checksums import ABSENT
-from consensus_opt.rounds.monitoring.run_log import Difference
+from consensus_opt.worker.log.run_log import Difference
 
 type Rows = NDArray[np.int64]
 

@@ -23,12 +23,12 @@ from consensus_opt.gradient_sync.checker import Checker
 from consensus_opt.gradient_sync.exact import ExactMessages
 from consensus_opt.gradient_sync.layout import Gradient, Layout, Place
 from consensus_opt.gradient_sync.messages import BucketMessages
+from consensus_opt.gradient_sync.resharding import Resharding
 from consensus_opt.gradient_sync.residuals import ErrorFeedback, Residuals, refuse_capture
 from consensus_opt.gradient_sync.stages import Stages
 from consensus_opt.gradient_sync.storage import Storage
 from consensus_opt.log import LOG
 from consensus_opt.methods.method import EXACT_BITS
-from consensus_opt.migrations.residuals import Resharding
 from consensus_opt.patching import patched
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.tensors import is_capturing, without_autocast

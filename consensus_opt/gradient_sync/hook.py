@@ -31,14 +31,14 @@ from consensus_opt.gradient_sync.records import StepRecorder
 from consensus_opt.methods import Method
 from consensus_opt.methods.recipes import low_rank_gradients, quantized_gradients
 from consensus_opt.patching import instances
-from consensus_opt.rounds.monitoring.job import JobDescription, one_worker_warning
-from consensus_opt.rounds.monitoring.run_log import RunLog
-from consensus_opt.rounds.monitoring.telemetry import Sink, tell
-from consensus_opt.rounds.parameters import Announcer
-from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports import SoloTransport, Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 from consensus_opt.transports.tensors import is_capturing, without_autocast
+from consensus_opt.worker.log.job import JobDescription, one_worker_warning
+from consensus_opt.worker.log.run_log import RunLog
+from consensus_opt.worker.log.telemetry import Sink, tell
+from consensus_opt.worker.parameters import Announcer
+from consensus_opt.worker.step_timer import StepTimer
 
 
 @dataclass

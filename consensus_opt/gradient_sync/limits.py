@@ -3,7 +3,7 @@
 import os
 
 from consensus_opt.advice import UNDER_PREFIX, advice
-from consensus_opt.elastic.store import STORE
+from consensus_opt.backends.launcher import STORE
 from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.transport import Transport
 

@@ -10,7 +10,7 @@ from consensus_opt.compression.gradients.codec import BLOCK, row_bytes
 from consensus_opt.gradient_sync.checksums import HostCopy
 from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.methods.method import EXACT_BITS
-from consensus_opt.rounds.monitoring.telemetry import RoundRecord
+from consensus_opt.worker.log.telemetry import RoundRecord
 
 _ERROR_INTERVAL = 16
 """The number of steps between two measurements of the quantization error.

@@ -31,14 +31,14 @@ from torch.distributed.tensor import DTensor, Shard
 from consensus_opt.backends.detect import refuse_to_train_alone
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.checkpoint import files, folders, model_state
-from consensus_opt.gradient_sync.steps import ReducingEngine
 from consensus_opt.integrations import replica_folders
 from consensus_opt.integrations.fsdp_gradients import FSDPRoute
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import KEY, ConsensusOptimizer
-from consensus_opt.rounds.agreement.handshake import Call, common
 from consensus_opt.transports import SoloTransport, Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
+from consensus_opt.worker.engine import ReducingEngine
+from consensus_opt.worker.handshake import Call, common
 
 
 class FullyShardedEngine(ReducingEngine):

@@ -20,9 +20,9 @@ from consensus_opt.backends.route import Route
 from consensus_opt.gradient_sync.buckets import HookedAverager
 from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.storage import Storage
-from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports import Transport
 from consensus_opt.transports.tensors import distinct
+from consensus_opt.worker.engine import Engine
 
 
 class _OfModel:

@@ -10,7 +10,7 @@ from consensus_opt.integrations.from_json import MethodLike, as_method
 from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.patching import importing, require
 from consensus_opt.prefix.switch import JobOfClass, switch_on_for_fsdp
-from consensus_opt.rounds.agreement.handshake import Call
+from consensus_opt.worker.handshake import Call
 
 with importing("lightning", "pip install 'consensus-opt[lightning]'"):
     from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy

@@ -13,16 +13,16 @@ from typing import Any
 _DDP_HOOK = "backends.ddp_hook:run"
 _BUCKET_HOOK = "gradient_sync.ddp:BucketHook"
 _DROPPED = "migrations.pickles:Dropped"
+_TELEMETRY = {
+    name: f"worker.log.telemetry:{name}" for name in ("JsonLines", "RoundRecord", "TensorBoard")
+}
 MOVED = {
     # Up to 0.2.0.
     "integrations.horovod_engine": {"HorovodEngine": "integrations.horovod.engine:HorovodEngine"},
     "methods.recipes": {"Method": "methods.method:Method"},
     "optimizer.batch_norm": {"Recompute": "optimizer.mean_model.batch_norm:Recompute"},
     "optimizer.sharpness": {"Sharpness": "sharpness:Sharpness"},
-    "rounds.telemetry": {
-        name: f"rounds.monitoring.telemetry:{name}"
-        for name in ("JsonLines", "RoundRecord", "TensorBoard")
-    },
+    "rounds.telemetry": _TELEMETRY,
     # A DistributedDataParallel of 0.4.0 to 0.6.0 names its communication hook.
     "backends.ddp": {"_average_in_worker": _DDP_HOOK},
     "backends.quantized": {"_average": _DDP_HOOK, "_Hook": _BUCKET_HOOK},
@@ -36,6 +36,7 @@ MOVED = {
     },
     # Up to 0.8.0.
     "methods.auto": {"Decision": _DROPPED},
+    "rounds.monitoring.telemetry": _TELEMETRY,
 }
 """For each old module below ``consensus_opt``, where its names are today."""
 _OLD_MODULES = {f"consensus_opt.{module}": names for module, names in MOVED.items()}

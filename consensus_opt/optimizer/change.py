@@ -11,8 +11,6 @@ from weakref import ref
 
 import torch
 
-from consensus_opt.gradient_sync.identical import make_identical
-from consensus_opt.gradient_sync.steps import GradientSteps
 from consensus_opt.methods import Method
 from consensus_opt.methods.description.reading import rebuild
 from consensus_opt.methods.description.writing import are_same, describe
@@ -20,15 +18,17 @@ from consensus_opt.migrations.descriptions import is_choice_of_first_method
 from consensus_opt.optimizer.arguments import check_method
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.optimizer.grad_scaler import ScaledStep, scalers_of
+from consensus_opt.optimizer.identical.state import make_identical
+from consensus_opt.optimizer.identical.steps import GradientSteps
 from consensus_opt.optimizer.loads import Loads
 from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.optimizer.schedulers import progress_of_schedulers
 from consensus_opt.optimizer.views import Workers
-from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.keeper import Keeper
-from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.rounds.state_dict.format import METHOD
+from consensus_opt.worker.handshake import Call
+from consensus_opt.worker.parameters import Inventory
 
 
 def keeper_for(

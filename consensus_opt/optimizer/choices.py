@@ -7,15 +7,15 @@ from weakref import proxy
 
 import torch
 
-from consensus_opt.gradient_sync.identical import average_differing
 from consensus_opt.methods import Method, recipes
 from consensus_opt.optimizer.change import MethodChanges
+from consensus_opt.optimizer.identical.state import average_differing
 from consensus_opt.optimizer.views import Workers
-from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring.risks import WORDING, Risk, ends
 from consensus_opt.rounds.side_by_side import Member
 from consensus_opt.transports.link import largest
+from consensus_opt.worker.handshake import Call
 
 
 class Choices:

@@ -41,15 +41,15 @@ from consensus_opt.optimizer.start import Start, warn_of_lost_state
 from consensus_opt.optimizer.state_dicts import KEY
 from consensus_opt.optimizer.steps import steps
 from consensus_opt.optimizer.views import Models, Workers
-from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.broadcast import Broadcast
-from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.keeper import Keeper
-from consensus_opt.rounds.monitoring.telemetry import Sink, as_sinks
-from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.transport import Transport
+from consensus_opt.worker.engine import Engine
+from consensus_opt.worker.handshake import Call
+from consensus_opt.worker.log.telemetry import Sink, as_sinks
+from consensus_opt.worker.parameters import Inventory
 
 _SETTINGS = (bool, int, float, str, Tensor, tuple, list, dict)
 

@@ -5,10 +5,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from consensus_opt.errors import EndOfDataError
-from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.plan import is_due
 from consensus_opt.rounds.streaming.parts import is_awaited
+from consensus_opt.worker.handshake import Call
 
 _JOIN_MODES = ("continue", "stop")
 _OPEN = threading.local()

@@ -7,7 +7,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.transports.buckets import Buckets
@@ -15,6 +14,7 @@ from consensus_opt.transports.pipeline import Pipeline
 from consensus_opt.transports.raise_on_all_ranks import check_equally_many
 from consensus_opt.transports.tensors import layout
 from consensus_opt.transports.transport import Pending, Transport, total
+from consensus_opt.worker.handshake import Call
 
 
 def of_number(keeper: Keeper, value: float | Tensor) -> float:

@@ -5,7 +5,7 @@ from typing import Any
 from torch.optim.lr_scheduler import LRScheduler
 
 from consensus_opt.patching import instances
-from consensus_opt.rounds.engine import Counters, Engine
+from consensus_opt.worker.engine import Counters, Engine
 
 _PROGRESS = "last_epoch _step_count T_cur T_i best num_bad_epochs cooldown_counter"
 

@@ -11,9 +11,9 @@ from consensus_opt.compression.checksums import checksum
 from consensus_opt.compression.parameters import compressor
 from consensus_opt.rounds.broadcast import Broadcast
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.transports.tensors import can_be_averaged, in_memory_order, overwrite
+from consensus_opt.worker.engine import Engine
 
 _LEFT_APART = (
     "an earlier ConsensusOptimizer has left the workers apart, and a new one would keep only "

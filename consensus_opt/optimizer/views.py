@@ -9,12 +9,12 @@ from weakref import WeakMethod
 from torch import nn
 
 from consensus_opt.optimizer import state_dicts
-from consensus_opt.rounds.agreement.handshake import Agreement, Call
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.monitoring.monitor import Monitor
 from consensus_opt.rounds.state import State
 from consensus_opt.transports.buckets import Buckets
+from consensus_opt.worker.handshake import Agreement, Call
 
 
 class Models(list[nn.Module]):

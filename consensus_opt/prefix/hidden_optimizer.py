@@ -28,7 +28,7 @@ from consensus_opt.patching import instances, patched, wrap
 from consensus_opt.prefix import distributed_checkpoint
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.local_steps.supervisor import own_weights
-from consensus_opt.rounds.engine import Engine
+from consensus_opt.worker.engine import Engine
 
 
 class HiddenOptimizer(ConsensusOptimizer):

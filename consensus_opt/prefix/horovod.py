@@ -29,9 +29,9 @@ from consensus_opt.prefix.job import LACKS_COMMAND, PrefixedJob
 from consensus_opt.prefix.local_steps.supervisor import SUPERVISORS, own_weights
 from consensus_opt.prefix.models import find_model
 from consensus_opt.prefix.notices import place, say, say_on_rank_0
-from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.state_dict.format import METHOD
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
+from consensus_opt.worker.engine import Engine
 lazy from consensus_opt.backends import horovod as backend
 lazy from consensus_opt.backends.horovod_gloo import connect
 lazy from consensus_opt.backends.horovod_tensors import without_equal

@@ -39,9 +39,9 @@ from consensus_opt.prefix.notices import (
 from consensus_opt.prefix.options import Options
 from consensus_opt.prefix.watchdog.collectives import ScriptCollectives
 from consensus_opt.prefix.watchdog.thread import Watchdog
-from consensus_opt.rounds.monitoring import run_log
-from consensus_opt.rounds.monitoring.telemetry import Sink
 from consensus_opt.transports.link import small_probe
+from consensus_opt.worker.log import run_log
+from consensus_opt.worker.log.telemetry import Sink
 
 LACKS_COMMAND = (
     "did not start with consensus-opt run; write it on every node, or after mpirun and srun, and "

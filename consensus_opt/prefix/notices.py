@@ -10,8 +10,8 @@ from consensus_opt.backends import launcher, threads
 from consensus_opt.errors import TIMEOUT
 from consensus_opt.log import LOG, write
 from consensus_opt.rounds.guard import Guard
-from consensus_opt.rounds.monitoring.run_log import RunLog
 from consensus_opt.transports import Transport
+from consensus_opt.worker.log.run_log import RunLog
 
 NOTICE_SECONDS = 60
 """After this time at the latest, a rank says for what it is waiting."""

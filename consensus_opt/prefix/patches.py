@@ -15,8 +15,8 @@ from torch.optim.optimizer import (
 )
 
 from consensus_opt.advice import UNDER_PREFIX
+from consensus_opt.backends.launcher import STORE
 from consensus_opt.elastic.node import refuse
-from consensus_opt.elastic.store import STORE
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.prefix import ddp, deepspeed, fsdp, horovod, parameter_keys, script_calls
 from consensus_opt.prefix.ddp.optimizer import adopt
@@ -26,7 +26,7 @@ from consensus_opt.prefix.hidden_optimizer import STEPS, Adopter, patch_for_loca
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.notices import place
 from consensus_opt.prefix.options import Options
-from consensus_opt.rounds.engine import Engine
+from consensus_opt.worker.engine import Engine
 
 _SUBGROUP = (
     "over a sub-group of the ranks; write ddp.register_comm_hook(QuantizedState(), "

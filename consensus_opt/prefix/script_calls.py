@@ -17,8 +17,8 @@ from torch.utils._pytree import tree_leaves
 from consensus_opt.backends import process_groups, traffic
 from consensus_opt.backends.gradients.coordinator import is_unguarded
 from consensus_opt.patching import after_import, wrap
-from consensus_opt.rounds.monitoring.script_traffic import ScriptTraffic
-from consensus_opt.rounds.step_timer import waiting_in_script
+from consensus_opt.worker.log.script_traffic import ScriptTraffic
+from consensus_opt.worker.step_timer import waiting_in_script
 
 _OF_TORCH = (
     *("all_reduce", "all_gather", "all_gather_single", "broadcast", "reduce", "gather", "barrier"),

@@ -27,7 +27,7 @@ from consensus_opt.prefix.models import find_model
 from consensus_opt.prefix.options import Options
 from consensus_opt.prefix.streaming import in_place_of_streaming
 from consensus_opt.rounds.broadcast import Broadcast
-from consensus_opt.rounds.engine import Engine
+from consensus_opt.worker.engine import Engine
 lazy from consensus_opt.prefix.deepspeed import engines
 
 _OF_COMMAND = {"replica_size", "total_steps"}

@@ -12,19 +12,19 @@ from torch.nn.utils import parametrize
 from consensus_opt.advice import advice, as_flag
 from consensus_opt.compression.parameters import model_compressor
 from consensus_opt.methods import Method
-from consensus_opt.rounds.agreement.handshake import describe
-from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.guard import Guard
 from consensus_opt.rounds.latest_mean import LatestMean
 from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
-from consensus_opt.rounds.monitoring.job import JobDescription
-from consensus_opt.rounds.parameters import Inventory, Named
 from consensus_opt.rounds.probes import Searched
-from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.rounds.streaming.meter import Meter
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.tensors import addresses, distinct, layout
 from consensus_opt.transports.transport import Transport
+from consensus_opt.worker.engine import Engine
+from consensus_opt.worker.handshake import describe
+from consensus_opt.worker.log.job import JobDescription
+from consensus_opt.worker.parameters import Inventory, Named
+from consensus_opt.worker.step_timer import StepTimer
 
 
 class Participants(NamedTuple):

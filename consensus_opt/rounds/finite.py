@@ -9,10 +9,10 @@ from torch import Tensor
 
 from consensus_opt.advice import advice
 from consensus_opt.errors import NotFiniteError, RankMismatchError
-from consensus_opt.rounds.agreement.handshake import Header
 from consensus_opt.rounds.context import Context
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.tensors import local, norms, start_copy_to_host
+from consensus_opt.worker.handshake import Header
 
 _NAN = 1 << 20
 

@@ -5,8 +5,8 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
-from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.transports.transport import Transport
+from consensus_opt.worker.handshake import Call
 
 Undo = Callable[[], Callable[[], object]]
 """Is called before a collective call, and returns what takes that call back."""

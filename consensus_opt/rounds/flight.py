@@ -17,7 +17,6 @@ from consensus_opt.compression.parameters import Compressor
 from consensus_opt.compression.parameters.mixing import mixed, transfers, weighted
 from consensus_opt.methods import force
 from consensus_opt.methods.averaging import Leader
-from consensus_opt.rounds.agreement.handshake import Agreement
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.latest_mean import Mean
 from consensus_opt.rounds.plan import Plan
@@ -27,6 +26,7 @@ from consensus_opt.rounds.write_back import WriteBack
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.pipeline import Pipeline, Preamble
 from consensus_opt.transports.transport import Pending, Transport
+from consensus_opt.worker.handshake import Agreement
 
 _NO_PUSH = torch.zeros((), dtype=torch.float64, device="cpu")
 _ALIGNMENT = 8

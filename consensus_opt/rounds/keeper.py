@@ -17,7 +17,6 @@ from torch import Tensor
 from consensus_opt.backends.route import Route
 from consensus_opt.methods import Method
 from consensus_opt.rounds.agreement.agree import Checks
-from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.broadcast import Broadcast
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.context import Context
@@ -26,9 +25,10 @@ from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.fixed_workers import FixedWorkers
 from consensus_opt.rounds.guard import Guard
 from consensus_opt.rounds.monitoring.monitor import Monitor
-from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.state import Period, State
 from consensus_opt.transports.transport import SoloTransport, Transport
+from consensus_opt.worker.handshake import Call
+from consensus_opt.worker.parameters import Inventory
 
 
 class Keeper(ABC):

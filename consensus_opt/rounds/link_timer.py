@@ -10,9 +10,9 @@ from typing import Any
 import torch
 
 from consensus_opt.methods.link import RoundTimes
-from consensus_opt.rounds.step_timer import now
 from consensus_opt.transports.pipeline import is_in_background
 from consensus_opt.transports.transport import Transport
+from consensus_opt.worker.step_timer import now
 
 
 class TimedRound:

@@ -32,7 +32,6 @@ from consensus_opt.methods import Method
 from consensus_opt.methods.steering_state import SteeringState
 from consensus_opt.rounds import statistics
 from consensus_opt.rounds.agreement.agree import Deferred, Start
-from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.extensions import extensions_of
 from consensus_opt.rounds.extensions.extension import Step
@@ -40,11 +39,9 @@ from consensus_opt.rounds.flight import Flight
 from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.lone_loads import LoneLoads
 from consensus_opt.rounds.monitoring import unaveraged
-from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.plan import is_due, plan, steps_without_round
 from consensus_opt.rounds.state import NO_STEPS, State
 from consensus_opt.rounds.state_dict.format import from_dict, to_dict, warn_of_loss
-from consensus_opt.rounds.step_timer import Computation
 from consensus_opt.rounds.streaming import feedback
 from consensus_opt.rounds.streaming.ahead import AgreedLayout
 from consensus_opt.rounds.streaming.parts import is_awaited, part_of, repeats
@@ -53,6 +50,9 @@ from consensus_opt.rounds.write_back import write_back_for
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.tensors import without_autocast
 from consensus_opt.transports.transport import Transport
+from consensus_opt.worker.handshake import Call
+from consensus_opt.worker.parameters import Inventory
+from consensus_opt.worker.step_timer import Computation
 
 
 class Rounds(Keeper):

@@ -12,9 +12,9 @@ import torch
 import consensus_opt as co
 from benchmarks.elastic.nodes import Node, Site
 from consensus_opt import checkpoint
+from consensus_opt.backends.launcher import STORE
 from consensus_opt.elastic import store
 from consensus_opt.elastic.job import Job
-from consensus_opt.elastic.store import STORE
 from tests.elastic.training import SILENCE, Training, break_links, checksum, join_group, lose_votes
 from tests.support.shared_jobs import selected
 

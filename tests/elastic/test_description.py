@@ -11,8 +11,8 @@ from torch import nn
 from torch.optim import lr_scheduler as schedulers
 
 import consensus_opt as co
+from consensus_opt.backends.launcher import STORE
 from consensus_opt.elastic.job import Job
-from consensus_opt.elastic.store import STORE
 
 Schedule = Callable[[Any], Any]
 

@@ -11,10 +11,10 @@ import pytest
 import torch
 
 import consensus_opt as co
+from consensus_opt.backends.launcher import STORE
 from consensus_opt.cli.main import main
 from consensus_opt.elastic import handover, roster, store
 from consensus_opt.elastic.roster import Progress, Record, Roster, View
-from consensus_opt.elastic.store import STORE
 from tests.elastic.test_broken_calls import new_store
 from tests.elastic.training import Training
 

@@ -17,11 +17,11 @@ import torch.distributed as dist
 import consensus_opt as co
 from benchmarks.elastic.nodes import Node, Site
 from consensus_opt import checkpoint
+from consensus_opt.backends.launcher import STORE
 from consensus_opt.elastic import node as node_rules
 from consensus_opt.elastic import store
 from consensus_opt.elastic.job import Job
 from consensus_opt.elastic.roster import Roster, View
-from consensus_opt.elastic.store import STORE
 from tests.elastic.test_broken_calls import new_store
 from tests.elastic.test_come_and_go import wait_for_newcomer
 from tests.elastic.training import SILENCE, Training, before_each_wait, checksum, join_group

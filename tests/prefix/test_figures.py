@@ -22,8 +22,8 @@ from consensus_opt import checkpoint
 from consensus_opt.cli import main
 from consensus_opt.prefix import patches
 from consensus_opt.prefix.options import Options
-from consensus_opt.rounds.monitoring import run_log
-from consensus_opt.rounds.monitoring.wording import size_of
+from consensus_opt.worker.log import run_log
+from consensus_opt.worker.log.wording import size_of
 from tests.prefix.test_local_steps import (
     MODEL_BYTES,
     STEPS,

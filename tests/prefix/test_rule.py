@@ -26,7 +26,7 @@ from torch.testing import assert_close
 
 from consensus_opt.prefix import notices, patches
 from consensus_opt.prefix.options import Options
-from consensus_opt.rounds.monitoring import run_log
+from consensus_opt.worker.log import run_log
 from tests.prefix.test_local_steps import (
     adam,
     are_equal,

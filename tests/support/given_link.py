@@ -8,8 +8,8 @@ from unittest import mock
 
 from consensus_opt import RoundRecord
 from consensus_opt.gradient_sync.auto.exchange import AutoExchange
-from consensus_opt.rounds.step_timer import Lap
 from consensus_opt.transports.link import Link
+from consensus_opt.worker.step_timer import Lap
 
 TOUR = ["auto", "exact", "4 bits", "low rank", "exact"]
 TOUR_PASSES = 125

@@ -11,9 +11,9 @@ from consensus_opt.backends.route import Route
 from consensus_opt.gradient_sync.buckets import HookedAverager
 from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.layout import Gradient
-from consensus_opt.gradient_sync.steps import ReducingEngine
 from consensus_opt.integrations.deepspeed.gradients import PARTITIONS, ZeROAverager
 from consensus_opt.transports import Transport
+from consensus_opt.worker.engine import ReducingEngine
 from tests.support.simulated_gpu.cluster import Cluster, model_and_optimizer
 from tests.support.simulated_gpu.streams import Stream
 

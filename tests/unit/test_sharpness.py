@@ -15,8 +15,8 @@ from consensus_opt import (
     local_sgd,
     sharpness,
 )
-from consensus_opt.rounds.engine import Engine
 from consensus_opt.simulation import Simulation
+from consensus_opt.worker.engine import Engine
 from tests.support.problems import random_rows, same
 
 N, WIDTH = 4, 30

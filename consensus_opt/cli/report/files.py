@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from consensus_opt.cli.report.words import listed, printable
 from consensus_opt.migrations.records import upgrade
-from consensus_opt.rounds.monitoring.wording import counted
+from consensus_opt.worker.log.wording import counted
 
 type Table = NDArray[Any]
 """Records as a structured array, with the names of ``RoundRecord``'s fields."""

@@ -4,7 +4,7 @@ import numpy as np
 
 from consensus_opt.cli.report.run import Run
 from consensus_opt.cli.report.words import Finding
-from consensus_opt.rounds.monitoring.wording import percent
+from consensus_opt.worker.log.wording import percent
 
 _UNDERFITS = 0.5
 """A loss that stays above this share of its start shows that; that of a fitted model nears 0."""

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from consensus_opt.cli.report.files import Column, File, Table
 from consensus_opt.cli.report.words import listed
-from consensus_opt.rounds.monitoring.wording import counted
+from consensus_opt.worker.log.wording import counted
 
 _CLOCK_SKEW = 60.0
 """Seconds by which the clocks of two nodes may differ."""

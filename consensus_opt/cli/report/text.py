@@ -11,8 +11,8 @@ from consensus_opt.cli.report import fit, waiting
 from consensus_opt.cli.report.run import Run, steps_of
 from consensus_opt.cli.report.words import Finding, listed
 from consensus_opt.cli.units import scaled
-from consensus_opt.rounds.monitoring.summary import advice_on_distance, end_of_control, measurement
-from consensus_opt.rounds.monitoring.wording import counted, percent
+from consensus_opt.worker.log.summary import advice_on_distance, end_of_control, measurement
+from consensus_opt.worker.log.wording import counted, percent
 
 _PHASES = 3
 """A run has a phase before control, one with it, and one after it."""

@@ -15,9 +15,9 @@ from consensus_opt.cli.report.files import Column, Table
 from consensus_opt.cli.report.run import Run, steps_of
 from consensus_opt.cli.report.words import Finding
 from consensus_opt.cli.units import scaled
-from consensus_opt.rounds.monitoring.stragglers import Stragglers
-from consensus_opt.rounds.monitoring.summary import time_in_script
-from consensus_opt.rounds.monitoring.wording import LINK_REMEDY, SCRIPT_REMEDY, percent
+from consensus_opt.worker.log.stragglers import Stragglers
+from consensus_opt.worker.log.summary import time_in_script
+from consensus_opt.worker.log.wording import LINK_REMEDY, SCRIPT_REMEDY, percent
 
 _MUCH = 0.1
 """The share of the time from which waiting calls for a change."""

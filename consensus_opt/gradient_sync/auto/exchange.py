@@ -33,10 +33,10 @@ from consensus_opt.gradient_sync.low_rank.exchange import LowRankExchange
 from consensus_opt.methods.auto import Auto
 from consensus_opt.methods.description.calls import as_call
 from consensus_opt.methods.low_rank import LowRank
-from consensus_opt.rounds.step_timer import Stopwatch
 from consensus_opt.transports.link import MOST_BYTES
 from consensus_opt.transports.tensors import is_capturing, without_autocast
 from consensus_opt.transports.transport import Transport
+from consensus_opt.worker.step_timer import Stopwatch
 
 _HOST = torch.device("cpu")
 _SHORTEST_PASS = 1e-6

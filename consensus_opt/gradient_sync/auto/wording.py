@@ -3,7 +3,7 @@
 from consensus_opt.gradient_sync.auto.candidates import FP32_BYTES
 from consensus_opt.gradient_sync.auto.choice import Chooser
 from consensus_opt.methods.description.calls import as_call
-from consensus_opt.rounds.monitoring.wording import duration, speed
+from consensus_opt.worker.log.wording import duration, speed
 
 
 def measured(chooser: Chooser) -> str:

@@ -22,8 +22,8 @@ from torch._dynamo.eval_frame import skip_code
 from torch.utils._pytree import tree_leaves
 
 from consensus_opt.backends.gradients.autograd import after_backward
-from consensus_opt.rounds.parameters import WRAPPERS, unwrapped
 from consensus_opt.transports.tensors import is_capturing
+from consensus_opt.worker.parameters import WRAPPERS, unwrapped
 
 _CALL = "_compiled_call_impl"
 _DEEPEST = 2

@@ -121,7 +121,7 @@ def start(
     patches.count_whole_job(engine, transport.size)
     patches.scale_loss(engine)
     patches.report_losses(engine, consensus)
-    patches.write_curves(engine, consensus)
+    patches.write_metrics(engine, consensus)
     if arguments.get("training_data") is not None:
         engine.training_dataloader = engine.deepspeed_io(arguments["training_data"])
     return engine, engine.optimizer, engine.training_dataloader, engine.lr_scheduler

@@ -8,7 +8,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from consensus_opt.gradient_sync.steps import ReducingEngine
 from consensus_opt.integrations.deepspeed.config import check_quantized
 from consensus_opt.integrations.deepspeed.partitions import with_masters
 from consensus_opt.integrations.deepspeed.route import DeepSpeedRoute
@@ -16,9 +15,9 @@ from consensus_opt.integrations.deepspeed.weight_changes import WrittenWeights
 from consensus_opt.methods import Method
 from consensus_opt.methods.description.writing import as_json
 from consensus_opt.patching import patched
-from consensus_opt.rounds.engine import Counters, Engine
 from consensus_opt.transports import Transport
 from consensus_opt.transports.tensors import norms
+from consensus_opt.worker.engine import Counters, Engine, ReducingEngine
 
 _LOSS_SCALE = "cur_scale cur_iter last_overflow_iter cur_hysteresis"
 

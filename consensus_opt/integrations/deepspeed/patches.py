@@ -19,7 +19,7 @@ from consensus_opt.compression.checksums import checksum
 from consensus_opt.integrations.deepspeed.optimizer import EngineOptimizer
 from consensus_opt.integrations.deepspeed.replica import Replica
 from consensus_opt.patching import origin_of, patched, require, wrap
-from consensus_opt.rounds.monitoring.curves import curves_of
+from consensus_opt.worker.log.metrics import metrics_of
 
 INSIDE_REPLICA = (
     "backward",
@@ -111,13 +111,13 @@ def report_losses(engine: Any, consensus: EngineOptimizer) -> None:
     wrap(engine, "backward", reporting)
 
 
-def write_curves(engine: Any, consensus: EngineOptimizer) -> None:
-    """Give our curves to the engine's monitor after each round, over the samples as its own."""
+def write_metrics(engine: Any, consensus: EngineOptimizer) -> None:
+    """Give our metrics to the engine's monitor after each round, over the samples as its own."""
     monitor = consensus.workers.monitor
 
     def write(_: object) -> None:
-        curves = curves_of(monitor.log).items()
-        engine.monitor.write_events([(*each, engine.global_samples) for each in curves])
+        metrics = metrics_of(monitor.log).items()
+        engine.monitor.write_events([(*each, engine.global_samples) for each in metrics])
 
     if engine.monitor.enabled:
         monitor.sinks = [*monitor.sinks, write]

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from consensus_opt.methods.description.syntax import flattened, squeezed
-from consensus_opt.rounds.monitoring.telemetry import JsonLines, Sink, TensorBoard
+from consensus_opt.worker.log.telemetry import JsonLines, Sink, TensorBoard
 
 _KINDS = {"jsonlines": (JsonLines, "path"), "tensorboard": (TensorBoard, "log_dir")}
 

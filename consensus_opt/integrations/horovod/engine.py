@@ -10,8 +10,8 @@ from torch import Tensor
 from consensus_opt.backends.horovod import initialization
 from consensus_opt.backends.horovod_gloo import TRANSPORTS, connect
 from consensus_opt.backends.replica_size import ReplicaSize
-from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports import SoloTransport, Transport
+from consensus_opt.worker.engine import Engine
 
 
 class HorovodEngine(Engine):

@@ -29,13 +29,13 @@ from consensus_opt.optimizer.mean_model.snapshot import Snapshot, make_writable
 from consensus_opt.optimizer.mean_model.writes import MeanModelWatch
 from consensus_opt.patching import patched
 from consensus_opt.rounds.agreement.alignment import differing, layouts
-from consensus_opt.rounds.agreement.handshake import Call, common
 from consensus_opt.rounds.extensions.optimizer_state import averaged_state
 from consensus_opt.rounds.keeper import Keeper
-from consensus_opt.rounds.parameters import Named
 from consensus_opt.transports.pipeline import Pipeline, broadcast
 from consensus_opt.transports.tensors import distinct, has_mean
 from consensus_opt.transports.transport import Transport
+from consensus_opt.worker.handshake import Call, common
+from consensus_opt.worker.parameters import Named
 
 
 class MeanModel:

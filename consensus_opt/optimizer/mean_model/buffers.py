@@ -10,12 +10,12 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 
 from consensus_opt.advice import advice
 from consensus_opt.patching import patched
-from consensus_opt.rounds.agreement.handshake import common
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.parameters import is_statistic
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.tensors import has_mean, layout, local, without_autocast
 from consensus_opt.transports.transport import Transport
+from consensus_opt.worker.handshake import common
+from consensus_opt.worker.parameters import is_statistic
 
 _POWER_ITERATIONS = 15
 """As many as torch runs when it initializes a layer."""

@@ -10,8 +10,8 @@ from torch import Tensor
 from consensus_opt.compression.checksums import checksum
 from consensus_opt.optimizer.mean_model.modes import Adapters, Modes
 from consensus_opt.optimizer.mean_model.snapshot import Snapshot
-from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.transports.tensors import local
+from consensus_opt.worker.parameters import Inventory
 
 _SUM_ERROR = 1e-5
 """A bound on the relative rounding error of a mean over some hundred ranks in fp32."""

@@ -25,8 +25,8 @@ from consensus_opt.prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.local_steps.obstacles import JOINS, SHARES_PARAMETERS
 from consensus_opt.prefix.models import find_model
-from consensus_opt.rounds.engine import Engine
 from consensus_opt.transports import HierarchicalTransport, Transport
+from consensus_opt.worker.engine import Engine
 
 
 def adopt(job: PrefixedJob, wrappers: Wrappers, optimizer: Optimizer) -> HiddenOptimizer | None:

@@ -24,7 +24,7 @@ from consensus_opt.methods import Method
 from consensus_opt.prefix.local_steps.supervisor import has_common_model
 from consensus_opt.prefix.options import Options
 from consensus_opt.rounds.latest_mean import computes_mean
-from consensus_opt.rounds.monitoring.wording import size_of
+from consensus_opt.worker.log.wording import size_of
 
 _FP32_BYTES = 4
 _PLACES = ("per GPU", "of main memory per rank")

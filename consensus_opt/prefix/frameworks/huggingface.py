@@ -16,7 +16,7 @@ from consensus_opt.prefix.frameworks.worker_files import Worker
 from consensus_opt.prefix.hidden_optimizer import STEPS
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.notices import say
-from consensus_opt.rounds.monitoring.curves import latest_curves
+from consensus_opt.worker.log.metrics import latest_metrics
 
 _WRITTEN_LAST = "trainer_state.json"
 
@@ -67,7 +67,7 @@ def _log(
     job: PrefixedJob, original: Any, trainer: Any, /, logs: Any, *args: Any, **kwargs: Any
 ) -> Any:
     if job.serving(trainer.accelerator).is_on and ("loss" in logs or "train_loss" in logs):
-        logs.update(latest_curves())
+        logs.update(latest_metrics())
     return original(trainer, logs, *args, **kwargs)
 
 

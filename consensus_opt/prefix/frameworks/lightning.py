@@ -14,7 +14,7 @@ from consensus_opt.migrations.worker_files import upgrade_lightning_worker
 from consensus_opt.patching import wrap_after_import
 from consensus_opt.prefix.frameworks.worker_files import State, Worker
 from consensus_opt.prefix.job import PrefixedJob
-from consensus_opt.rounds.monitoring.curves import latest_curves
+from consensus_opt.worker.log.metrics import latest_metrics
 
 _WORKERS = "consensus_workers"
 """Key that ties worker files to their checkpoint: its original file name, and a random ID."""
@@ -72,7 +72,7 @@ def _log(job: PrefixedJob, original: Any, connector: Any) -> None:
     trainer = connector.trainer
     is_due = connector.should_update_logs and not trainer.fit_loop._should_accumulate()
     if trainer.loggers and is_due and job.serving(trainer.strategy).is_on:
-        connector.log_metrics(latest_curves(len(trainer.optimizers)))
+        connector.log_metrics(latest_metrics(len(trainer.optimizers)))
 
 
 # ---------------------------------------------------------------------- checkpoints

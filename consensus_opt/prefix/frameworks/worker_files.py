@@ -25,9 +25,9 @@ from consensus_opt.prefix.frameworks import marks
 from consensus_opt.prefix.hidden_optimizer import STEPS
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.local_steps.supervisor import has_common_model, own_weights
-from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.transports import SoloTransport, Transport
 from consensus_opt.transports.raise_on_all_ranks import raise_on_all_ranks
+from consensus_opt.worker.handshake import Call
 
 type State = dict[str, Any]
 

@@ -28,7 +28,7 @@ from consensus_opt.prefix.fsdp.frozen import FrozenGroups
 from consensus_opt.prefix.hidden_optimizer import STEPS, HiddenOptimizer, patch_for_local_steps
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.notices import say_on_rank_0
-from consensus_opt.rounds.engine import Engine
+from consensus_opt.worker.engine import Engine
 lazy from consensus_opt.prefix.fsdp.optimizer import adopt, allows, copy_first_replica
 
 _PACKAGE = "torch.distributed.fsdp._fully_shard"

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 lazy from torch.distributed.tensor import DTensor, Replicate
 
-from consensus_opt.rounds.engine import Engine
+from consensus_opt.worker.engine import Engine
 
 type Construct = Callable[[Any, dict[str, Any]], None]
 """Gets a group and the arguments of ``FSDPParamGroup.__init__``, which it calls with replicas."""

@@ -20,9 +20,9 @@ from consensus_opt.prefix.ddp.start import unequal
 from consensus_opt.prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.notices import say_on_rank_0
-from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.transports.tensors import local
+from consensus_opt.worker.engine import Engine
 
 _OTHER_PARALLELISM = (
     "under FSDP2 unless fully_shard has put all parameters on one mesh of all ranks, without "

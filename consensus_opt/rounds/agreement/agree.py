@@ -13,14 +13,6 @@ from torch import Tensor
 from consensus_opt.methods.steering_state import SteeringState
 from consensus_opt.rounds.agreement import alignment
 from consensus_opt.rounds.agreement.check import Check, neighbourhood
-from consensus_opt.rounds.agreement.handshake import (
-    CALLS,
-    FILE_CALLS,
-    Agreement,
-    Call,
-    agreement,
-    describe,
-)
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.fixed_workers import FixedWorkers
 from consensus_opt.rounds.flight import Flight
@@ -30,6 +22,14 @@ from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.call_counter import CallCounter
 from consensus_opt.transports.pipeline import broadcast
 from consensus_opt.transports.tensors import distinct
+from consensus_opt.worker.handshake import (
+    CALLS,
+    FILE_CALLS,
+    Agreement,
+    Call,
+    agreement,
+    describe,
+)
 
 Sends = list[list[Tensor]]
 

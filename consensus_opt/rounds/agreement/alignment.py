@@ -8,13 +8,13 @@ from torch import Tensor
 
 from consensus_opt.compression.checksums import checksum
 from consensus_opt.errors import RankMismatchError
-from consensus_opt.rounds.agreement.handshake import common
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.monitoring.diagnostics import sample
-from consensus_opt.rounds.parameters import Named
 from consensus_opt.transports.raise_on_all_ranks import gather_json, gather_numbers
 from consensus_opt.transports.tensors import distinct, has_mean, in_memory_order, layout
 from consensus_opt.transports.transport import Transport
+from consensus_opt.worker.handshake import common
+from consensus_opt.worker.parameters import Named
 
 
 def layouts(context: Context, kind: str, tensors: Named) -> dict[str, str]:

@@ -17,18 +17,6 @@ from consensus_opt.compression.parameters.plain import Part
 from consensus_opt.methods.force import Force
 from consensus_opt.methods.link import LinkSample
 from consensus_opt.rounds import finite
-from consensus_opt.rounds.agreement.handshake import (
-    CALLS,
-    FILE_CALLS,
-    Agreement,
-    Call,
-    Difference,
-    Header,
-    agreement,
-    explain,
-    fingerprint,
-    first_difference,
-)
 from consensus_opt.rounds.context import Context, Participants
 from consensus_opt.rounds.link_timer import TimedRound
 from consensus_opt.rounds.monitoring.frozen import have_parted
@@ -41,6 +29,18 @@ from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.raise_on_all_ranks import gather_json
 from consensus_opt.transports.tensors import searched_views
 from consensus_opt.transports.transport import Done, Pending
+from consensus_opt.worker.handshake import (
+    CALLS,
+    FILE_CALLS,
+    Agreement,
+    Call,
+    Difference,
+    Header,
+    agreement,
+    explain,
+    fingerprint,
+    first_difference,
+)
 
 _AVERAGING = (Call.STEP, Call.AVERAGED, Call.SYNCHRONIZE)
 _DECIDES_ON_PAYLOAD = attrgetter("clock", "exchanges", "extra", "not_finite")

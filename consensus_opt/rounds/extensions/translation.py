@@ -32,12 +32,12 @@ from consensus_opt.log import LOG
 from consensus_opt.methods import tuning
 from consensus_opt.methods.descent import Descent
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.engine import has_second_moment
 from consensus_opt.rounds.extensions.extension import Extension, Step, sample_gradients
 from consensus_opt.rounds.extensions.linearity import Linearity
 from consensus_opt.rounds.monitoring.risks import Risk
 from consensus_opt.rounds.state import Changes, State
 from consensus_opt.rounds.streaming import parts
+from consensus_opt.worker.engine import has_second_moment
 
 _DECOUPLING_FLAGS = "decoupled_weight_decay", "decoupled_decay", "weight_decouple", "decouple"
 

@@ -18,10 +18,10 @@ import torch
 from torch import Tensor
 
 from consensus_opt.advice import UNDER_PREFIX
-from consensus_opt.rounds.engine import has_setting
 from consensus_opt.rounds.extensions.linearity import is_dense, residual, sample
 from consensus_opt.topology.mixing_matrix import Matrix
 from consensus_opt.transports.tensors import local
+from consensus_opt.worker.engine import has_setting
 
 _CLASS = re.compile(r"(?<![A-Z])LAR[SC]|Lar[sc](?![a-z])|(?<![A-Za-z])lar[sc](?![a-z])")
 _SETTING = re.compile(r"_?(trust_?(coef|ratio|factor)|lar[sc]_)")

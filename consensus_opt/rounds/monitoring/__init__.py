@@ -1,1 +1,1 @@
-"""Records, log lines and warnings. No result of training depends on this package."""
+"""Makes the record of each round, and watches for scripts and data that local steps harm."""

@@ -10,13 +10,13 @@ from torch import Tensor
 from consensus_opt.advice import advice
 from consensus_opt.compression.checksums import checksum
 from consensus_opt.methods.force import Force
-from consensus_opt.rounds.agreement.handshake import Header, fingerprint
-from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.monitoring.data_skew import GradientSketch
 from consensus_opt.rounds.monitoring.frozen import FrozenWeights
-from consensus_opt.rounds.monitoring.gradient_sample import GradientSample
 from consensus_opt.rounds.monitoring.risks import Risk
 from consensus_opt.rounds.monitoring.script_check import ScriptCheck
+from consensus_opt.worker.engine import Engine
+from consensus_opt.worker.handshake import Header, fingerprint
+from consensus_opt.worker.log.gradient_sample import GradientSample
 
 PATIENCE = 10
 """Rebuilt references before the warning."""

@@ -11,9 +11,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from consensus_opt.rounds.agreement.handshake import Header
-from consensus_opt.rounds.parameters import Inventory, Named
 from consensus_opt.transports.tensors import has_mean, in_memory_order, start_copy_to_host
+from consensus_opt.worker.handshake import Header
+from consensus_opt.worker.parameters import Inventory, Named
 
 _TENSORS, _VALUES = 8, 256
 """A sketch covers so many tensors, and so many values of each."""

@@ -11,21 +11,22 @@ from consensus_opt.compression.parameters import model_compressor
 from consensus_opt.methods.steering import Steering
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.flight import Flight
-from consensus_opt.rounds.monitoring import data_skew, gradient_sample, unaveraged
-from consensus_opt.rounds.monitoring.job import one_worker_warning
+from consensus_opt.rounds.monitoring import data_skew, unaveraged
 from consensus_opt.rounds.monitoring.losses import MeanLoss
 from consensus_opt.rounds.monitoring.own_saves import OwnSaves
 from consensus_opt.rounds.monitoring.risks import Risk, ends, may_fall_back
-from consensus_opt.rounds.monitoring.run_log import RunLog
-from consensus_opt.rounds.monitoring.stragglers import with_step_times
-from consensus_opt.rounds.monitoring.telemetry import RoundRecord, Sink, tell
-from consensus_opt.rounds.monitoring.wording import is_link, remedy_for
-from consensus_opt.rounds.parameters import Named
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming.meter import Measured
 from consensus_opt.rounds.streaming.parts import repeats
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.tensors import in_memory_order
+from consensus_opt.worker.log import gradient_sample
+from consensus_opt.worker.log.job import one_worker_warning
+from consensus_opt.worker.log.run_log import RunLog
+from consensus_opt.worker.log.stragglers import with_step_times
+from consensus_opt.worker.log.telemetry import RoundRecord, Sink, tell
+from consensus_opt.worker.log.wording import is_link, remedy_for
+from consensus_opt.worker.parameters import Named
 
 _PATIENCE = 20
 """Steps for which a limit keeps the distance above its target before that counts."""

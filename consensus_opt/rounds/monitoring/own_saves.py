@@ -13,7 +13,7 @@ from torch import nn
 
 from consensus_opt.patching import WeakHook
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.monitoring.run_log import ADVICE, RunLog
+from consensus_opt.worker.log.run_log import ADVICE, RunLog
 
 _WARNING = (
     "state_dict() has returned one worker's own model, and the mean model has not been formed; "

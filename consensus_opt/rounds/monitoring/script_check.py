@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 
-from consensus_opt.rounds.agreement.handshake import Header
+from consensus_opt.worker.handshake import Header
 
 _LASTING = 2
 """A script may give one rank other weights for a moment; so many models in a row are a fault."""

@@ -12,8 +12,8 @@ from consensus_opt.compression.checksums import checksum
 from consensus_opt.patching import instances
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.monitoring.risks import Risk, ends
-from consensus_opt.rounds.parameters import Named, is_statistic
 from consensus_opt.transports.tensors import has_mean, local
+from consensus_opt.worker.parameters import Named, is_statistic
 
 
 @torch.no_grad()

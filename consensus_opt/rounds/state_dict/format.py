@@ -21,13 +21,13 @@ from consensus_opt.methods.drift import Drift
 from consensus_opt.methods.link import Link
 from consensus_opt.methods.steering_state import SteeringState
 from consensus_opt.migrations.state_dicts import VERSION, Saved, fits_version_8, upgrade
-from consensus_opt.rounds.agreement.handshake import fingerprint
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.extensions.outer_step import kind
 from consensus_opt.rounds.state import Changes, Period, State
 from consensus_opt.rounds.state_dict.keys import Keys
 from consensus_opt.rounds.streaming.writes import Writes
+from consensus_opt.worker.handshake import fingerprint
 
 _PEAK, _PEAK_AFTER_RESET = "peak lr", "peak lr after a reset"
 _STEERING = {name.replace("_", " "): name for name in SteeringState._fields}

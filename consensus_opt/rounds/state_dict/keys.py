@@ -7,8 +7,8 @@ from typing import Any
 from torch import Tensor
 
 from consensus_opt.rounds.buffers import Values
-from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.transports.tensors import local
+from consensus_opt.worker.parameters import Inventory
 
 
 class Keys:

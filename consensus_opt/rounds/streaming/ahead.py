@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 from consensus_opt.compression.parameters import AnyCompressor
 from consensus_opt.methods import Method
-from consensus_opt.rounds.agreement.handshake import Header
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.context import Context
 from consensus_opt.rounds.flight import Flight
@@ -21,6 +20,7 @@ from consensus_opt.rounds.state import State
 from consensus_opt.rounds.streaming import parts
 from consensus_opt.rounds.write_back import write_back_for
 from consensus_opt.transports.buckets import Buckets
+from consensus_opt.worker.handshake import Header
 
 
 class AgreedLayout(NamedTuple):

@@ -20,11 +20,11 @@ from consensus_opt.compression.parameters.self_check import sample_for
 from consensus_opt.methods import Method
 from consensus_opt.methods.motion import rounded
 from consensus_opt.methods.steering_state import Reading
-from consensus_opt.rounds.agreement.handshake import Agreement
 from consensus_opt.rounds.monitoring import data_skew
 from consensus_opt.topology.mixing_matrix import Matrix
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.tensors import start_copy_to_device, start_copy_to_host
+from consensus_opt.worker.handshake import Agreement
 
 _POSITION, _UPDATE = 64, 32
 """The lengths of the sketches of the parameters and of their update."""

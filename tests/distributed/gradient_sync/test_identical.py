@@ -15,7 +15,7 @@ from consensus_opt import ConsensusOptimizer, QuantizedState, RankMismatchError,
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.gradient_sync import hook
 from consensus_opt.prefix import patches
-from consensus_opt.rounds.monitoring import run_log
+from consensus_opt.worker.log import run_log
 from tests.distributed.gradient_sync.test_quantized import in_pairs, wrap
 from tests.prefix.test_hook import hooked
 from tests.support.differences import catching_differences

@@ -37,7 +37,7 @@ from consensus_opt.backends import failure_detection
 from consensus_opt.backends.ddp_hook import find_hook
 from consensus_opt.gradient_sync import ddp as quantized
 from consensus_opt.rounds.agreement import agree
-from consensus_opt.rounds.monitoring import run_log
+from consensus_opt.worker.log import run_log
 from tests.support.harness import run_ranks, run_ranks_loosely
 from tests.support.launchers import Checks
 from tests.support.problems import embedding, flat, loss_of, same

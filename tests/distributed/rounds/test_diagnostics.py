@@ -24,9 +24,9 @@ from consensus_opt import (
 )
 from consensus_opt.integrations.ddp import local_gradients
 from consensus_opt.integrations.torch_distributed import TorchTransport
-from consensus_opt.rounds.agreement.handshake import Header
 from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
 from consensus_opt.transports import HierarchicalTransport, SoloTransport
+from consensus_opt.worker.handshake import Header
 from tests.support.harness import run_ranks
 from tests.support.problems import average_by_hand, flat, loss_of, mlp, same, stacked, train
 from tests.support.problems import random_rows as rows_of

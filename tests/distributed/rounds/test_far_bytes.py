@@ -14,8 +14,8 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from consensus_opt import ConsensusOptimizer, checkpoint
 from consensus_opt.prefix import patches
 from consensus_opt.prefix.options import read_method
-from consensus_opt.rounds.agreement.handshake import Header
 from consensus_opt.rounds.streaming import meter
+from consensus_opt.worker.handshake import Header
 from tests.support.harness import run_ranks
 from tests.support.wire import Wire
 

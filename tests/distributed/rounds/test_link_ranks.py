@@ -17,8 +17,8 @@ from consensus_opt import ConsensusOptimizer, RoundRecord, controlled_streaming
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from consensus_opt.methods.link import RoundTimes
 from consensus_opt.rounds.link_timer import TimedRound
-from consensus_opt.rounds.step_timer import StepTimer
 from consensus_opt.transports import HierarchicalTransport
+from consensus_opt.worker.step_timer import StepTimer
 from tests.support.harness import run_ranks
 
 STEP, ROUND_TRIP, FAST, SLOW = 0.1, 0.005, 1e5, 1e4

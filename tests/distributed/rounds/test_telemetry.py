@@ -20,7 +20,7 @@ from consensus_opt import (
     gossip_sgd,
     local_sgd,
 )
-from consensus_opt.rounds.monitoring.telemetry import Sink
+from consensus_opt.worker.log.telemetry import Sink
 from tests.support.harness import run_ranks
 from tests.support.problems import mlp, random_rows, stacked, train
 

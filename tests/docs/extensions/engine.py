@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from consensus_opt import ConsensusOptimizer, StackedTransport, local_sgd
-from consensus_opt.rounds.engine import Engine
+from consensus_opt.worker.engine import Engine
 
 
 class MasterSGD(torch.optim.SGD):

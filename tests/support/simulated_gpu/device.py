@@ -33,7 +33,8 @@ from consensus_opt.compression.gradients import self_check as quantized_check
 from consensus_opt.compression.parameters import fused, self_check
 from consensus_opt.compression.parameters.blocks import ADDRESSABLE
 from consensus_opt.compression.parameters.signs import BLOCK
-from consensus_opt.gradient_sync import stages, steps
+from consensus_opt.gradient_sync import stages
+from consensus_opt.optimizer.identical import steps
 from consensus_opt.rounds import link_timer
 from consensus_opt.rounds.agreement import check
 from consensus_opt.transports import pipeline

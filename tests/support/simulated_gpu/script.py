@@ -20,10 +20,10 @@ from consensus_opt.gradient_sync.buckets import divide
 from consensus_opt.gradient_sync.comparison import Comparison
 from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.layout import Gradient
-from consensus_opt.gradient_sync.steps import ReducingEngine
 from consensus_opt.rounds.monitoring.data_skew import DataSkew
 from consensus_opt.rounds.streaming import meter
 from consensus_opt.transports import Pending, Transport
+from consensus_opt.worker.engine import ReducingEngine
 from tests.support.simulated_gpu.cluster import Cluster, model_and_optimizer, time_host_messages
 from tests.support.simulated_gpu.device import DEVICE, SimulatedGPU
 from tests.support.simulated_gpu.streams import Stream

@@ -13,8 +13,8 @@ import torch
 
 from consensus_opt import Method, quantized_gradients
 from consensus_opt.gradient_sync import stages
-from consensus_opt.rounds import step_timer
 from consensus_opt.transports import Transport
+from consensus_opt.worker import step_timer
 from tests.support.harness import run_ranks
 from tests.support.simulated_engines import DDP, FSDP
 from tests.support.simulated_gpu.cluster import Cluster

@@ -11,8 +11,8 @@ import torch
 
 from consensus_opt import RoundRecord, controlled_streaming
 from consensus_opt.methods.tuning import LINK_FILL
-from consensus_opt.rounds.monitoring.job import JobDescription
-from consensus_opt.rounds.step_timer import Lap, Stopwatch
+from consensus_opt.worker.log.job import JobDescription
+from consensus_opt.worker.step_timer import Lap, Stopwatch
 from tests.support.harness import run_ranks
 from tests.support.simulated_gpu.device import DEVICE
 from tests.support.simulated_gpu.script import STEP, Script

@@ -3,7 +3,7 @@
 import pytest
 
 from consensus_opt import quantized_gradients
-from consensus_opt.rounds.step_timer import StepTimer
+from consensus_opt.worker.step_timer import StepTimer
 from tests.support.harness import run_ranks
 from tests.support.simulated_engines import DDP, LAYER_SECONDS
 from tests.support.simulated_gpu.cluster import Cluster

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from consensus_opt.rounds import step_timer
-from consensus_opt.rounds.step_timer import Computation, Lap, StepTimer, Stopwatch
+from consensus_opt.worker import step_timer
+from consensus_opt.worker.step_timer import Computation, Lap, StepTimer, Stopwatch
 
 CPU = torch.device("cpu")
 

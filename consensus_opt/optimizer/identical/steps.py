@@ -16,28 +16,21 @@ from consensus_opt.gradient_sync.layout import Gradient
 from consensus_opt.gradient_sync.limits import check_job
 from consensus_opt.gradient_sync.records import StepRecorder
 from consensus_opt.gradient_sync.replays import Replays
-from consensus_opt.gradient_sync.start import Postponed, broadcast_matching
 from consensus_opt.methods import Method
 from consensus_opt.migrations.state_dicts import upgrade
+from consensus_opt.optimizer.identical.start import Postponed, broadcast_matching
 from consensus_opt.patching import WeakHook
-from consensus_opt.rounds.agreement.handshake import Call
 from consensus_opt.rounds.broadcast import Broadcast
 from consensus_opt.rounds.buffers import BufferStore
-from consensus_opt.rounds.engine import Engine
 from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.rounds.keeper import Keeper
-from consensus_opt.rounds.parameters import Inventory
 from consensus_opt.rounds.state import State
 from consensus_opt.rounds.state_dict.format import RESIDUALS, peak_lr_of, to_dict
 from consensus_opt.transports.tensors import can_be_averaged, without_autocast
 from consensus_opt.transports.transport import Transport
-
-
-class ReducingEngine(Engine):
-    """An engine that reduces the gradients inside a replica itself, as FSDP and DeepSpeed do.
-
-    A subclass overrides :meth:`route`.
-    """
+from consensus_opt.worker.engine import ReducingEngine
+from consensus_opt.worker.handshake import Call
+from consensus_opt.worker.parameters import Inventory
 
 
 class GradientSteps(Keeper):

@@ -18,7 +18,7 @@ from weakref import WeakSet
 
 from torch import Tensor, nn
 
-from consensus_opt.rounds.engine import Engine
+from consensus_opt.worker.engine import Engine
 
 type Named = dict[str, Tensor]
 

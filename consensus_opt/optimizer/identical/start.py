@@ -17,10 +17,10 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from consensus_opt.compression.checksums import checksum
 from consensus_opt.rounds.agreement.alignment import differing
-from consensus_opt.rounds.agreement.handshake import common
 from consensus_opt.rounds.context import Context
 from consensus_opt.transports.pipeline import broadcast
 from consensus_opt.transports.tensors import layout
+from consensus_opt.worker.handshake import common
 
 _POSTPONED_BY: Any = WeakIdKeyDictionary()
 

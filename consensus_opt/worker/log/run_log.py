@@ -25,12 +25,12 @@ from consensus_opt.backends import traffic
 from consensus_opt.log import LOG
 from consensus_opt.methods import Method
 from consensus_opt.methods.description.calls import as_call
-from consensus_opt.rounds.monitoring import gradient_sample, summary
-from consensus_opt.rounds.monitoring.job import JobDescription
-from consensus_opt.rounds.monitoring.script_traffic import ScriptTraffic
-from consensus_opt.rounds.monitoring.stragglers import Stragglers
-from consensus_opt.rounds.monitoring.telemetry import RoundRecord
-from consensus_opt.rounds.monitoring.wording import start_line
+from consensus_opt.worker.log import gradient_sample, summary
+from consensus_opt.worker.log.job import JobDescription
+from consensus_opt.worker.log.script_traffic import ScriptTraffic
+from consensus_opt.worker.log.stragglers import Stragglers
+from consensus_opt.worker.log.telemetry import RoundRecord
+from consensus_opt.worker.log.wording import start_line
 
 ADVICE = (
     "call eval() of the ConsensusOptimizer on all ranks before you evaluate or save, and its "

@@ -4,7 +4,7 @@ from collections import defaultdict, deque
 from collections.abc import Mapping
 from dataclasses import replace
 
-from consensus_opt.rounds.monitoring.telemetry import RoundRecord
+from consensus_opt.worker.log.telemetry import RoundRecord
 
 _SLOW, _NOISE = 1.3, 0.005
 """Step times are uneven if they differ by more than this factor, and by these seconds more."""

@@ -162,6 +162,13 @@ class Engine:
         self.refresh()
 
 
+class ReducingEngine(Engine):
+    """An engine that reduces the gradients inside a replica itself, as FSDP and DeepSpeed do.
+
+    A subclass overrides :meth:`route`.
+    """
+
+
 def has_setting(optimizer: Any, prefix: str) -> bool:
     """Tell whether a parameter group has a setting whose name begins so."""
     return any(str(key).startswith(prefix) for group in optimizer.param_groups for key in group)

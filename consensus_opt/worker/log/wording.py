@@ -3,7 +3,7 @@
 from quantiphy import Quantity
 
 from consensus_opt.methods.description.calls import as_call
-from consensus_opt.rounds.monitoring.job import JobDescription
+from consensus_opt.worker.log.job import JobDescription
 
 LINK_REMEDY = "longer steps hide more, as with larger batches or gradient accumulation"
 SCRIPT_REMEDY = (

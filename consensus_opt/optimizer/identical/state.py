@@ -16,13 +16,13 @@ from torch.utils._pytree import keystr, tree_leaves, tree_leaves_with_path
 
 from consensus_opt.compression.parameters.mixing import transfers
 from consensus_opt.rounds.agreement.alignment import differing
-from consensus_opt.rounds.agreement.handshake import common
 from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.engine import Counters
 from consensus_opt.rounds.extensions.optimizer_state import averaged_state
 from consensus_opt.transports.pipeline import Pipeline, broadcast
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 from consensus_opt.transports.tensors import can_be_averaged, distinct, layout
+from consensus_opt.worker.engine import Counters
+from consensus_opt.worker.handshake import common
 
 
 @torch.no_grad()

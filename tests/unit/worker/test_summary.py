@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from consensus_opt.backends import traffic
-from consensus_opt.rounds.monitoring import summary
-from consensus_opt.rounds.monitoring.stragglers import Stragglers
+from consensus_opt.worker.log import summary
+from consensus_opt.worker.log.stragglers import Stragglers
 
 
 def test_ddp_takes_its_forward_passes_and_its_messages_or_else_its_computation() -> None:

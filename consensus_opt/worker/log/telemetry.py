@@ -112,7 +112,7 @@ class RoundRecord:
 
 Sink = Callable[[RoundRecord], Any]
 """Anything that takes a record."""
-_NO_CURVES = {"step", "due_step", "rank", "ranks_per_worker", "total_steps", "time", "started"}
+_NO_METRICS = {"step", "due_step", "rank", "ranks_per_worker", "total_steps", "time", "started"}
 
 
 @dataclass(frozen=True)
@@ -144,7 +144,7 @@ class TensorBoard:
 
     def __call__(self, record: RoundRecord) -> None:
         for name, value in asdict(record).items():
-            if isinstance(value, (int, float)) and name not in _NO_CURVES:
+            if isinstance(value, (int, float)) and name not in _NO_METRICS:
                 self._writer.add_scalar(f"consensus/{name}", value, record.step)
         self._writer.flush()
 

@@ -5,7 +5,7 @@ from statistics import median
 from typing import NamedTuple
 
 from consensus_opt.advice import advice
-from consensus_opt.rounds.monitoring.wording import (
+from consensus_opt.worker.log.wording import (
     LINK_REMEDY,
     SCRIPT_REMEDY,
     counted,
