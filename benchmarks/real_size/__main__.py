@@ -63,18 +63,13 @@ def _run_course(options: Namespace, course: far_races.Course, cache: Path) -> No
     runs = store.read(options.json)
     if not course.contenders(runs):
         sys.exit(f"the task {course.task} lacks trials; run --parts {studies.FAR_TUNING} first")
-    race = course.race(runs)
-    if race and len(studies.runs_of(race.jobs(), runs)) == len(race.jobs()):
+    finished = [each.contender for each in far_report.results(runs, course)]
+    if len(finished) == len(course.contenders(runs)):
         return
-    for run in course.runs_alone(runs):
-        if run["processor"] != jobs.processor():
-            sys.exit(
-                f"{options.json} has times of the task {course.task} from an {run['processor']}, "
-                f"which cannot be compared with this processor's; write --json with a new file"
-            )
-    missing = [job for job in course.jobs_alone if not studies.exact_run_of(job, runs)]
+    own = store.select(runs, processor=jobs.processor())
+    missing = [job for job in course.jobs_alone if not studies.exact_run_of(job, own)]
     runs = store.extend(options, jobs.run, [(job, cache) for job in missing], _DONE)
-    _run_missing(options, course.race(runs).jobs(), cache)
+    _run_missing(options, course.race(runs, jobs.processor()).jobs(without=finished), cache)
 
 
 def _is_wanted(options: Namespace, job: jobs.Job | races.Race) -> bool:

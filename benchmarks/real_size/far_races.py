@@ -4,6 +4,9 @@
 cores to itself, and runs once with each seed. `auto` runs whole jobs. A rival's steps take the same
 time throughout a training, and its loss does not depend on the link. So a shorter job gives its
 time, and a whole one on a fast link its loss.
+
+A time counts only relative to that of a job without a network on the same processor. So the
+contenders of a race may run on different computers.
 """
 
 from collections.abc import Sequence
@@ -11,7 +14,7 @@ from dataclasses import dataclass
 from statistics import fmean
 
 from benchmarks import network
-from benchmarks.common.store import Run
+from benchmarks.common.store import Run, select
 from benchmarks.real_size import far_rivals, jobs, measures
 from benchmarks.real_size.far_rivals import AUTO
 from benchmarks.real_size.jobs import FOUR_NODES, TASKS, Job
@@ -31,11 +34,29 @@ _LONGEST = 2
 
 @dataclass(frozen=True)
 class FarRace:
-    """The contenders of a course, and the rate of its link in Mbit/s."""
+    """The contenders of a course on one processor, and its runs without a network there."""
 
     course: Course
     contenders: Sequence[Contender]
-    mbit: float
+    alone: Sequence[Run]
+
+    @property
+    def step_seconds(self) -> float:
+        """The time of a step without a network."""
+        return fmean(map(measures.step_seconds, self.alone))
+
+    @property
+    def seconds(self) -> float:
+        """The time of a whole job without a network."""
+        steps = FP32.job(self.course.task, SEEDS[0]).steps
+        return fmean(measures.job_seconds(run, run, steps) for run in self.alone)
+
+    @property
+    def mbit(self) -> float:
+        """The rate of the link in Mbit/s."""
+        size = 4 * TASKS[self.course.task].parameters
+        bandwidth = network.bandwidth_for(size, self.course.link * self.step_seconds)
+        return round(8 * bandwidth / 1e6, 2)
 
     def job(self, contender: Contender, seed: int) -> Job:
         """Return the job that gives a contender's time."""
@@ -59,9 +80,10 @@ class FarRace:
             return self.job(contender, seed)
         return (FP32 if contender == FP16 else contender).job(self.course.task, seed)
 
-    def jobs(self) -> list[Job]:
-        """Return all jobs. Those whose times are compared follow each other."""
-        pairs = [(contender, seed) for seed in SEEDS for contender in self.contenders]
+    def jobs(self, without: Sequence[Contender] = ()) -> list[Job]:
+        """Return the jobs of all other contenders. Those that are compared follow each other."""
+        contenders = [each for each in self.contenders if each not in without]
+        pairs = [(contender, seed) for seed in SEEDS for contender in contenders]
         timed = [self.job(*pair) for pair in pairs]
         return list(dict.fromkeys([*timed, *(self.loss_job(*pair) for pair in pairs)]))
 
@@ -99,10 +121,6 @@ class Course:
             for seed in SEEDS
         ]
 
-    def runs_alone(self, runs: Sequence[Run]) -> list[Run]:
-        """Return the runs of those jobs that have one."""
-        return [run for job in self.jobs_alone if (run := exact_run_of(job, runs))]
-
     def contenders(self, runs: Sequence[Run]) -> list[Contender]:
         """Return the contenders, or none unless all trials have run."""
         best = [self.best(runs, tried) for tried in far_rivals.TRIALS[self.task]]
@@ -114,15 +132,19 @@ class Course:
             return [AUTO, self._stretched(runs, best[0])]
         return [AUTO, self._stretched(runs, self.best(runs, best))]
 
-    def race(self, runs: Sequence[Run]) -> FarRace | None:
-        """Return the race, once the trials and the jobs without a network have run."""
+    def race(self, runs: Sequence[Run], processor: str) -> FarRace | None:
+        """Return the race, once the trials and a processor's jobs without a network have run."""
         contenders = self.contenders(runs)
-        alone = self.runs_alone(runs)
+        own = select(runs, processor=processor)
+        alone = [run for job in self.jobs_alone if (run := exact_run_of(job, own))]
         if not contenders or len(alone) < len(SEEDS):
             return None
-        seconds = self.link * fmean(map(measures.step_seconds, alone))
-        bandwidth = network.bandwidth_for(4 * TASKS[self.task].parameters, seconds)
-        return FarRace(self, contenders, mbit=round(8 * bandwidth / 1e6, 2))
+        return FarRace(self, contenders, alone)
+
+    def races(self, runs: Sequence[Run]) -> list[FarRace]:
+        """Return the race of each processor that has one."""
+        processors = dict.fromkeys(run["processor"] for run in runs if "processor" in run)
+        return [race for each in processors if (race := self.race(runs, each))]
 
     def best(self, runs: Sequence[Run], tried: Sequence[Contender]) -> Contender | None:
         """Return the trial that should reach fp32's loss first, unless some have not run."""

@@ -11,7 +11,14 @@ from typing import Any, NamedTuple
 from benchmarks.common import report
 from benchmarks.common.store import Run
 from benchmarks.real_size import far_rivals, jobs, measures
-from benchmarks.real_size.far_races import COURSES, LINK_BOUND, SEEDS, Course, share_of_bytes
+from benchmarks.real_size.far_races import (
+    COURSES,
+    LINK_BOUND,
+    SEEDS,
+    Course,
+    FarRace,
+    share_of_bytes,
+)
 from benchmarks.real_size.far_rivals import AUTO
 from benchmarks.real_size.jobs import TASKS, Job, on_two_nodes
 from benchmarks.real_size.measures import loss_of, step_seconds
@@ -19,6 +26,7 @@ from benchmarks.real_size.rivals import FP16, FP32, TUNING_SEED, Contender
 from benchmarks.real_size.studies import run_of, runs_of
 
 _BYTES = "bytes ÷ fp32's"
+_TIME = "time to DDP's loss ÷ no network"
 _NAMES = {
     jobs.SPARSELOCO: "SparseLoCo",
     jobs.TORCHFT: "torchft's Streaming DiLoCo",
@@ -60,15 +68,15 @@ class Result(NamedTuple):
     Attributes:
         losses: Its whole runs.
         differences: Their losses minus fp32's.
-        timed: Its timed runs.
-        seconds: Those jobs, with the steps that they would need for fp32's loss.
+        steps: The time of a step, divided by that without a network.
+        times: Likewise that of a job with the steps that it would need for fp32's loss.
     """
 
     contender: Contender
     losses: list[Run]
     differences: list[float]
-    timed: list[Run]
-    seconds: list[float]
+    steps: list[float]
+    times: list[float]
 
     @property
     def name(self) -> str:
@@ -77,26 +85,28 @@ class Result(NamedTuple):
 
 
 def results(runs: Sequence[Run], course: Course) -> list[Result]:
-    """Return the result of each contender that has a time and a loss with all seeds."""
-    race = course.race(runs)
-    baselines = runs_of((FP32.job(course.task, seed) for seed in SEEDS), runs)
+    """Return the result of each contender that some processor has timed with all seeds."""
+    races = course.races(runs)
     found = []
-    for contender in race.contenders if race else ():
-        timed = runs_of((race.job(contender, seed) for seed in SEEDS), runs)
-        losses = runs_of((race.loss_job(contender, seed) for seed in SEEDS), runs)
-        if len(timed) == len(losses) == len(baselines) == len(SEEDS):
-            pairs = zip(losses, baselines, strict=True)
-            differences = [loss_of(own) - loss_of(baseline) for own, baseline in pairs]
-            factor = measures.step_factor(runs, on_two_nodes(course.task), fmean(differences))
-            steps = factor * Job.of(losses[0]).steps
-            seconds = [measures.job_seconds(run, run, steps) for run in timed]
-            found.append(Result(contender, losses, differences, timed, seconds))
+    for contender in course.contenders(runs):
+        found += [result for race in races if (result := _result(runs, race, contender))][:1]
     return found
 
 
-def _seconds_alone(runs: Sequence[Run], course: Course) -> float:
-    steps = FP32.job(course.task, SEEDS[0]).steps
-    return fmean(measures.job_seconds(run, run, steps) for run in course.runs_alone(runs))
+def _result(runs: Sequence[Run], race: FarRace, contender: Contender) -> Result | None:
+    task = race.course.task
+    baselines = runs_of((FP32.job(task, seed) for seed in SEEDS), runs)
+    timed = runs_of((race.job(contender, seed) for seed in SEEDS), runs)
+    losses = runs_of((race.loss_job(contender, seed) for seed in SEEDS), runs)
+    if not len(timed) == len(losses) == len(baselines) == len(SEEDS):
+        return None
+    pairs = zip(losses, baselines, strict=True)
+    differences = [loss_of(own) - loss_of(baseline) for own, baseline in pairs]
+    factor = measures.step_factor(runs, on_two_nodes(task), fmean(differences))
+    needed_steps = factor * Job.of(losses[0]).steps
+    steps = [step_seconds(run) / race.step_seconds for run in timed]
+    times = [measures.job_seconds(run, run, needed_steps) / race.seconds for run in timed]
+    return Result(contender, losses, differences, steps, times)
 
 
 def _each(figures: Iterable[float], form: str) -> str:
@@ -108,22 +118,19 @@ def times(runs: Sequence[Run], course: Course) -> str:
     found = results(runs, course)
     if not found:
         return ""
-    alone = _seconds_alone(runs, course)
-    step = fmean(map(step_seconds, course.runs_alone(runs)))
     rows = [
         [
-            contender.title,
-            str(Job.of(losses[0]).steps),
-            _each(differences, "+.3f"),
-            "1/2" if contender == FP16 else _bytes(losses, course.task),
-            _each((step_seconds(run) / step for run in timed), ".2f"),
-            _each((each / alone for each in seconds), ".2f"),
+            result.contender.title,
+            str(Job.of(result.losses[0]).steps),
+            _each(result.differences, "+.3f"),
+            "1/2" if result.contender == FP16 else _bytes(result.losses, course.task),
+            _each(result.steps, ".2f"),
+            _each(result.times, ".2f"),
         ]
-        for contender, losses, differences, timed, seconds in found
+        for result in found
     ]
-    title = f"{course.title}, {found[0].timed[0]['mbit']} Mbit/s"
-    ratios = "step ÷ no network", "time to fp32's loss ÷ no network"
-    return report.markdown([title, "steps", "loss minus fp32's", _BYTES, *ratios], rows)
+    headings = course.title, "steps", "loss minus fp32's", _BYTES, "step ÷ no network", _TIME
+    return report.markdown(headings, rows)
 
 
 def overview(runs: Sequence[Run]) -> str:
@@ -132,22 +139,23 @@ def overview(runs: Sequence[Run]) -> str:
     for course in COURSES:
         by_name = {each.name: each for each in results(runs, course)}
         if ours := by_name.get(AUTO.title):
-            alone = _seconds_alone(runs, course)
-            ratios = {name: f"{fmean(each.seconds) / alone:.2f}" for name, each in by_name.items()}
+            ratios = {name: f"{fmean(each.times):.2f}" for name, each in by_name.items()}
             last = f"{_each(ours.differences, '+.3f')}; {_bytes(ours.losses, course.task)}"
             rows.append([course.title, *(ratios.get(name, "") for name in _FASTEST), last])
-    last = f"{AUTO.title}: loss minus DDP's; bytes"
-    return (
-        report.markdown(["time to DDP's loss ÷ no network", *_FASTEST, last], rows) if rows else ""
-    )
+    headings = _TIME, *_FASTEST, f"{AUTO.title}: loss minus DDP's; bytes"
+    return report.markdown(headings, rows) if rows else ""
 
 
 def minutes(runs: Sequence[Run]) -> dict[str, dict[int, float]]:
-    """Return each contender's minutes to fp32's loss on the GPT with two nodes, by the link."""
+    """Return each contender's minutes to fp32's loss on the GPT with two nodes, by the link.
+
+    They are converted to the first processor that has run the race.
+    """
     by_name: dict[str, dict[int, float]] = {}
     for course in COURSES:
         for result in results(runs, course) if course.is_headline else ():
-            by_name.setdefault(result.name, {})[course.link] = fmean(result.seconds) / 60
+            seconds = fmean(result.times) * course.races(runs)[0].seconds
+            by_name.setdefault(result.name, {})[course.link] = seconds / 60
     return by_name
 
 

@@ -323,4 +323,6 @@ def read(output: str, clock: Callable[[float], float]) -> store.Run:
 
 
 def processor() -> str:
-    return re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())[0]
+    """Name the processor with its generation, which a virtual machine leaves out of the name."""
+    found = dict(re.findall(r"^(.+?)\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.M))
+    return f"{found['model name']}, family {found['cpu family']}, model {found['model']}"

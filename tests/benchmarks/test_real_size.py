@@ -88,7 +88,7 @@ def test_each_kept_run_belongs_to_a_job() -> None:
     runs = store.read(report.KEPT)
     used = [studies.run_of(job, runs) for part in studies.PARTS.values() for job in part]
     used += [run for race in races.RACES for run in race.runs_in(runs).values()]
-    for course in far_races.COURSES:
-        used += [*course.runs_alone(runs), *studies.runs_of(course.race(runs).jobs(), runs)]
+    for race in (race for course in far_races.COURSES for race in course.races(runs)):
+        used += [*race.alone, *studies.runs_of(race.jobs(), runs)]
     assert runs
     assert [run for run in runs if run not in used] == []
