@@ -17,7 +17,7 @@ from benchmarks import network
 from benchmarks.common import report
 from benchmarks.common.launchers import ROOT, free_port
 from benchmarks.common.store import positive_int
-from benchmarks.demo.train import TASK
+from benchmarks.demo.train import SEED, TASK
 from benchmarks.network import loopback
 
 LINK = 10
@@ -40,7 +40,8 @@ def main(arguments: Sequence[str], obstacle: str | None) -> None:
     parser = argparse.ArgumentParser("python -m benchmarks.demo", description=__doc__)
     default = f"default: {TASK.steps}, or fewer on a slow computer"
     parser.add_argument("--steps", type=positive_int, help=default)
-    steps = parser.parse_args(arguments).steps
+    parser.add_argument("--seed", type=int, default=SEED, help=f"default: {SEED}")
+    options = parser.parse_args(arguments)
     if obstacle:
         print(
             f"No link can be throttled here ({obstacle}). So auto is told of a slow one, and you "
@@ -49,8 +50,11 @@ def main(arguments: Sequence[str], obstacle: str | None) -> None:
         method, affordable = f"auto(link={LINK})", TASK.steps
     else:
         method, affordable = "auto", round(_PLAIN_SECONDS / (LINK * throttle()))
-    steps = steps or min(TASK.steps, affordable)
-    results = {"plain DDP": train(steps), f"--method {method}": train(steps, method)}
+    steps = options.steps or min(TASK.steps, affordable)
+    results = {
+        "plain DDP": train(steps, seed=options.seed),
+        f"--method {method}": train(steps, method, options.seed),
+    }
     plain = results["plain DDP"].seconds
     rows = [
         [name, f"{loss:.3f}", f"{seconds:.1f}", f"{seconds / plain:.2f}"]
@@ -75,9 +79,10 @@ def throttle() -> float:
     return step
 
 
-def train(steps: int, method: str = "", is_shown: bool = True) -> Result:
+def train(steps: int, method: str = "", seed: int = SEED, is_shown: bool = True) -> Result:
     """Run the script, behind the prefix if there is a method. A failure ends the program."""
     command = ["torchrun", "--nproc-per-node=2", "-m", "benchmarks.demo.train", f"--steps={steps}"]
+    command.append(f"--seed={seed}")
     if method:
         command = ["consensus-opt", "run", "--method", method, "--", *command]
     if is_shown:

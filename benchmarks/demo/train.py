@@ -11,21 +11,26 @@ from torch.nn.parallel import DistributedDataParallel
 from benchmarks.common.tasks import LANGUAGE_MODEL, loss
 
 TASK = replace(LANGUAGE_MODEL, steps=600, warm_up=0.1)
+SEED = 3
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--steps", type=int, default=TASK.steps)
-    task = replace(TASK, steps=parser.parse_args().steps)
+    parser.add_argument("--seed", type=int, default=SEED)
+    options = parser.parse_args()
+    # A shorter job keeps the steps of the warm-up. With fewer, a rounding moves its loss by 0.1.
+    warm_up = TASK.warm_up * TASK.steps / options.steps
+    task = replace(TASK, steps=options.steps, warm_up=warm_up)
     dist.init_process_group("gloo")
     rank = dist.get_rank()
-    torch.manual_seed(3)
+    torch.manual_seed(options.seed)
     model = DistributedDataParallel(task.model())
     optimizer = task.optimizer(model.parameters())
     scheduler = task.schedule(optimizer)
 
     started = time.perf_counter()
-    for step, (inputs, targets) in enumerate(task.batches(3, dist.get_world_size()), 1):
+    for step, (inputs, targets) in enumerate(task.batches(options.seed, dist.get_world_size()), 1):
         optimizer.zero_grad()
         training_loss = loss(model(inputs[rank]), targets[rank])
         training_loss.backward()
