@@ -55,9 +55,11 @@ def train(
             engine.step()
         norms.append(float(engine.get_global_grad_norm() or 0))
 
+    same_input = batch(0, 0)[0].to(dtype)
+    outputs = engine(same_input)
+    engine.backward(outputs.float().mean())  # half a step, which changes no weight
+    in_training = outputs.detach()
     with torch.no_grad():
-        same_input = batch(0, 0)[0].to(dtype)
-        in_training = engine(same_input)
         engine.eval()
         in_evaluation = engine(same_input)
     weights = flat(safe_get_full_fp32_param(p) if stage else p for p in net.parameters())
