@@ -89,7 +89,9 @@ def results(runs: Sequence[Run], course: Course) -> list[Result]:
     races = course.races(runs)
     found = []
     for contender in course.contenders(runs):
-        found += [result for race in races if (result := _result(runs, race, contender))][:1]
+        of_processors = (_result(runs, race, contender) for race in races)
+        if first := next(filter(None, of_processors), None):
+            found.append(first)
     return found
 
 
@@ -153,9 +155,10 @@ def minutes(runs: Sequence[Run]) -> dict[str, dict[int, float]]:
     """
     by_name: dict[str, dict[int, float]] = {}
     for course in COURSES:
-        for result in results(runs, course) if course.is_headline else ():
-            seconds = fmean(result.times) * course.races(runs)[0].seconds
-            by_name.setdefault(result.name, {})[course.link] = seconds / 60
+        if course.is_headline and (races := course.races(runs)):
+            alone = races[0].seconds / 60
+            for result in results(runs, course):
+                by_name.setdefault(result.name, {})[course.link] = fmean(result.times) * alone
     return by_name
 
 
