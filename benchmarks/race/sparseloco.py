@@ -1,10 +1,12 @@
 """The round of SparseLoCo (Sarfi et al., arXiv 2508.15706), which is a rival behind far links.
 
 Each worker adds its local steps to an error buffer, and sends the largest entries of each tile of
-that buffer in 2 bits. All workers subtract the average of these messages from the shared weights,
-and continue from there. The outer learning rate is 1, and there is no outer momentum.
+that buffer in 2 bits. All workers subtract the average of these messages, times an outer learning
+rate, from the shared weights, and continue from there. As in the authors' code, an entry is averaged
+over the workers that have sent it.
 """
 
+import math
 from collections.abc import Iterable, Sequence
 
 import numpy as np
@@ -14,8 +16,15 @@ from torch import Tensor
 _DECAY = 0.95
 _SIDE = 64
 _CODES = 4
-_BITS = 14
+BITS = 14
 """An entry has 12 bits for its place in the tile, and 2 bits for its code."""
+
+
+def coded_bits(density: float) -> float:
+    """Return the bits of an entry if the places in a tile were coded at their entropy."""
+    size = _SIDE * _SIDE
+    kept = round(density * size)
+    return math.log2(math.comb(size, kept)) / kept + math.log2(_CODES)
 
 
 class Tiles:
@@ -55,16 +64,15 @@ class SparseLoCo:
     Args:
         parameters: The worker's weights, which have to start equal on all workers.
         density: The share of each tile that a message has.
-        over_senders: Average an entry over the workers that sent it, as the authors' code does.
-            Otherwise the sum is divided by the number of all workers, as in the paper.
+        outer_lr: The factor on the average of the messages.
     """
 
-    def __init__(self, parameters: Iterable[Tensor], density: float, over_senders: bool) -> None:
+    def __init__(self, parameters: Iterable[Tensor], density: float, outer_lr: float) -> None:
         self._weights = [each.detach() for each in parameters]
         self.shared = [each.clone(memory_format=torch.contiguous_format) for each in self._weights]
         self._errors = [torch.zeros_like(each) for each in self.shared]
         self._tiles = [Tiles(each, density) for each in self.shared]
-        self._over_senders = over_senders
+        self._outer_lr = outer_lr
 
     def send(self) -> Tensor:
         """Return the bytes of the message, which has all tensors' levels and then their entries."""
@@ -85,8 +93,8 @@ class SparseLoCo:
         by_tensor = zip(*map(self._decode, messages), strict=True)
         for weights, shared, sent in zip(self._weights, self.shared, by_tensor, strict=True):
             indices, values = map(torch.cat, zip(*sent, strict=True))
-            workers = indices.bincount()[indices] if self._over_senders else len(messages)
-            shared.view(-1).index_add_(0, indices, values / workers, alpha=-1)
+            senders = indices.bincount()[indices]
+            shared.view(-1).index_add_(0, indices, values / senders, alpha=-self._outer_lr)
             weights.copy_(shared)
 
     def _decode(self, message: Tensor) -> list[tuple[Tensor, Tensor]]:
@@ -115,11 +123,11 @@ def _quantize(values: Tensor) -> tuple[Tensor, Tensor]:
 
 def _pack(entries: Tensor) -> Tensor:
     bits = np.unpackbits(entries.numpy().astype(">u2").view(np.uint8)).reshape(-1, 16)
-    return torch.from_numpy(np.packbits(bits[:, -_BITS:]))
+    return torch.from_numpy(np.packbits(bits[:, -BITS:]))
 
 
 def _unpack(packed: Tensor) -> Tensor:
-    count = 8 * len(packed) // _BITS
+    count = 8 * len(packed) // BITS
     bits = np.zeros((count, 16), np.uint8)
-    bits[:, -_BITS:] = np.unpackbits(packed.numpy(), count=count * _BITS).reshape(count, _BITS)
+    bits[:, -BITS:] = np.unpackbits(packed.numpy(), count=count * BITS).reshape(count, BITS)
     return torch.from_numpy(np.packbits(bits).view(">u2").astype(np.int64))

@@ -1,0 +1,1 @@
+"""`auto` races against tuned rivals behind slow links."""
