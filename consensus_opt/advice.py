@@ -4,6 +4,7 @@ Users of ``consensus-opt run`` do not edit their scripts, and hold no optimizer 
 """
 
 import threading
+from warnings import warn
 
 UNDER_PREFIX = threading.Event()
 """It is set by ``consensus-opt run``, and cleared if the script has its own method."""
@@ -26,3 +27,15 @@ def as_flag(name: str, value: object) -> str:
     if name == "replica_size":
         return f"--replica-size {'N' if value == 'node' else value}"
     return f"{name}={value!r} in --method"
+
+
+class WarnOnce:
+    """Gives a warning only the first time that its subject comes up."""
+
+    def __init__(self) -> None:
+        self._subjects: set[str] = set()
+
+    def __call__(self, subject: str, text: str) -> None:
+        if subject not in self._subjects:
+            self._subjects.add(subject)
+            warn(text, stacklevel=3)

@@ -314,7 +314,8 @@ class _Mean:
         with ExitStack() as restored, torch.no_grad():
             with self._optimizer.mean_model.exactly():
                 self._optimizer.mean_model.put_in_place(buffers, restored, warns=False)
-            self._optimizer.workers.context.diagnostics.watch(None)  # they now differ on purpose
+            if (rounds := self._optimizer.workers.rounds) is not None:
+                rounds.context.diagnostics.watch(None)  # they now differ on purpose
             held = [*self._x.tensors, *(p for model in models for p in model.parameters())]
             for tensor in held:
                 restored.callback(setattr, tensor, "grad", tensor.grad)

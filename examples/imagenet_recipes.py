@@ -189,7 +189,7 @@ _RESNET_SHORT = Recipe(
 )
 _RESNET_FINETUNE = replace(
     _RESNET_SHORT,
-    source="python -m benchmarks.real_size --parts tuning",
+    source="our own trials of the learning rate on Fashion-MNIST",
     epochs=4,
     warmup=0.6,
     sizes=(64, 64, 64),

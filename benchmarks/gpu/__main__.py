@@ -35,7 +35,7 @@ import consensus_opt as co
 from benchmarks.common import launchers
 from benchmarks.common.measuring import among_ranks, command_line, medians, write_json
 from benchmarks.common.shapes import resnet50
-from benchmarks.gpu import example, hidden, links, losses, steps, verify
+from benchmarks.gpu import example, launcher_steps, links, losses, steps, verify
 from benchmarks.gpu.steps import synchronizations
 from benchmarks.rounds import runs as rounds_runs
 from benchmarks.train.launch import Worker, launch
@@ -214,8 +214,10 @@ TOGETHER = CHECKS | TIMINGS
 """What ranks do together; rank 0 returns what it found."""
 STUDIES = {"steps": steps, "losses": losses, "links": links}
 """Each of these modules has `measure_all` for one process, and a `table` of its results."""
-STEP_COSTS = {name: [name] for name in hidden.LAUNCHERS} | {"plain": ["torchrun", "--plain"]}
-"""The arguments of `hidden`."""
+STEP_COSTS = {name: [name] for name in launcher_steps.LAUNCHERS} | {
+    "plain": ["torchrun", "--plain"]
+}
+"""The arguments of `launcher_steps`."""
 EXAMPLES = {
     "ddp": ("torch", "torchrun", "torch"),
     "horovod": ("horovod", "horovodrun-gloo", "horovod"),
@@ -239,7 +241,7 @@ def be_checked(name: str, device: str, file: Path) -> NoReturn:
 def check(name: str, device: str, ranks: int, timeout: float) -> Findings:
     """Run one check in processes of its own, and return what came out, or what went wrong."""
     usual = "torch", "torchrun", "torch"
-    package, kind, engine = (VERIFY | EXAMPLES | hidden.LAUNCHERS).get(name, usual)
+    package, kind, engine = (VERIFY | EXAMPLES | launcher_steps.LAUNCHERS).get(name, usual)
     if not find_spec(package):
         return {"left out": f"{package} is not installed"}
     if kind == "mpirun" and not shutil.which(kind):
@@ -256,7 +258,7 @@ def check(name: str, device: str, ranks: int, timeout: float) -> Findings:
             found = _study(name, device, timeout)
         elif name in STEP_COSTS:
             line = [*STEP_COSTS[name], f"--device={device}"]
-            found = among_ranks(kind, ranks, hidden.__name__, line, timeout)
+            found = among_ranks(kind, ranks, launcher_steps.__name__, line, timeout)
         else:
             line = [f"--device={device}", f"--check={name}"]
             found = among_ranks("torchrun", ranks, "benchmarks.gpu", line, timeout)
@@ -288,7 +290,7 @@ def tables(results: Findings) -> str:
         if (found := results.get(name)) and "failed" not in found
     ]
     if timed := {" ".join(a): results[n] for n, a in STEP_COSTS.items() if n in results}:
-        parts.append(hidden.table(timed))
+        parts.append(launcher_steps.table(timed))
     return "\n\n".join(parts)
 
 

@@ -98,7 +98,7 @@ class SparseLoCo(Workers):
 
     After `period` local steps, a worker adds its move to a buffer, and sends all others the largest
     values of each tile of that buffer in 2 bits. Their places are charged at their entropy. As in
-    `benchmarks.real_size.sparseloco`, a value is averaged over the workers that have sent it.
+    `benchmarks.race.sparseloco`, a value is averaged over the workers that have sent it.
     """
 
     SIDE, DECAY = 64, 0.95

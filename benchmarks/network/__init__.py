@@ -57,17 +57,14 @@ def obstacle() -> str | None:
 
 
 @contextmanager
-def cluster(
-    n: int, bandwidth: float, round_trip: float = 0.0, label: str = ""
-) -> Iterator[list[str]]:
+def cluster(n: int, bandwidth: float, round_trip: float = 0.0) -> Iterator[list[str]]:
     """Make n namespaces whose links carry ``bandwidth`` bytes a second each way; yield their names.
 
     Worker m has the address 10.0.0.(m + 1) on the link ``eth0``, and an answer of another worker
     takes ``round_trip`` seconds more. All is removed at the end, with every process inside.
-    Clusters that one process has at the same time need different words as their ``label``.
     """
     remove_stale()
-    stem = f"{_PREFIX}-{os.getpid()}-{label}".rstrip("-")
+    stem = f"{_PREFIX}-{os.getpid()}"
     switch, *workers = names = [f"{stem}-{each}" for each in ("switch", *range(n))]
     with ExitStack() as stack:
         before = signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
@@ -113,11 +110,6 @@ def bytes_sent(worker: str) -> int:
     """Return the bytes that a worker of `cluster` has put on its link."""
     (link,) = json.loads(_run("ip", "-n", worker, "-s", "-j", "link", "show", _LINK))
     return int(link["stats64"]["tx"]["bytes"])
-
-
-def has_unsent_bytes(workers: Sequence[str]) -> bool:
-    """Return whether bytes wait for the link in a TCP socket of these namespaces of a `cluster`."""
-    return any("notsent:" in _run("ss", "--net", worker, "--tcp", "--info") for worker in workers)
 
 
 def send_signal(workers: Sequence[str], number: signal.Signals) -> None:

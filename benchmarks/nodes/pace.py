@@ -5,9 +5,6 @@ from functools import partial
 
 from torch import Tensor, nn
 
-SECONDS = 0.2
-"""What the forward and backward passes of a step take."""
-
 
 class Pace:
     """Stretches a forward pass to a third of `seconds`, and the backward pass to the rest.

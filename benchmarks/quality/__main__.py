@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from benchmarks import network
 from benchmarks.common import cifar, store
-from benchmarks.quality import ablations, real, rows, tables
+from benchmarks.quality import real, rows, tables
 from benchmarks.quality.runs import DDP, recipe, train
 from benchmarks.quality.tasks import TASKS, UNTUNED
 from consensus_opt import Method
@@ -28,17 +28,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
         print(tables.of_factors(runs, options.seeds))
         return
     calls = rows.missing(runs, wanted, options.seeds)
-    if options.ablations:
-        ablated = [row for row in rows.ABLATED_ROWS if row.task in options.tasks]
-        calls = rows.missing(runs, ablated, ablations.SEEDS)
     runs = store.extend(options, train, calls, _LINE)
     if options.real:
         calls = rows.missing(runs, wanted, options.seeds, real=True)
         runs = store.extend(options, real.train, calls, f"{_LINE} on real ranks")
     print(tables.defaults(runs, options.seeds), end="\n\n")
     print(tables.of_low_rank(runs, options.seeds), end="\n\n")
-    print(tables.variants(runs, options.seeds), end="\n\n")
-    print(tables.ablated(runs))
+    print(tables.variants(runs, options.seeds))
 
 
 def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
@@ -52,7 +48,6 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     add("--workers", nargs="+", type=count, default=[], help="in place of each task's numbers")
     add("--seeds", nargs="+", type=int, default=rows.SEEDS, help="that are run and shown")
     add("--methods", nargs="+", type=_method, default=[], help='further ones, as "local_sgd(4)"')
-    add("--ablations", action="store_true", help="run those of the default rule instead")
     add("--factors", action="store_true", help="run those of low_rank_gradients() instead")
     add("--real", action="store_true", help="run on real ranks too, in namespaces; needs root")
     options = store.parse(parser, arguments)

@@ -63,33 +63,6 @@ def add_lora(model: TinyGPT) -> TinyGPT:
     return model
 
 
-def narrow_resnet18(width: int = 8) -> nn.Module:
-    """Return the blocks of a ResNet-18 for images of 16 x 16, whose last stage has one pixel."""
-    layers = [_convolution(3, width, 3, 2), nn.ReLU(), _Block(width, width), _Block(width, width)]
-    for size in 3, 3, 1:
-        layers += [_Block(width, 2 * width, size), _Block(2 * width, 2 * width, size)]
-        width *= 2
-    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(width, 10))
-
-
-class _Block(nn.Module):
-    def __init__(self, inputs: int, outputs: int, size: int = 3) -> None:
-        super().__init__()
-        stride = outputs // inputs
-        first = _convolution(inputs, outputs, max(size, stride), stride)
-        self.residual = nn.Sequential(first, nn.ReLU(), _convolution(outputs, outputs, size, 1))
-        self.shortcut = _convolution(inputs, outputs, 1, stride) if stride > 1 else nn.Identity()
-
-    def forward(self, x: Tensor) -> Tensor:
-        return (self.shortcut(x) + self.residual(x)).relu()
-
-
-def _convolution(inputs: int, outputs: int, size: int, stride: int) -> nn.Module:
-    layer = nn.Conv2d(inputs, outputs, size, stride, (size - 1) // 2, bias=False)
-    nn.init.kaiming_normal_(layer.weight, mode="fan_out", nonlinearity="relu")
-    return nn.Sequential(layer, nn.BatchNorm2d(outputs))
-
-
 class Word2Vec(nn.Module):
     """Two tables, of which a step touches few rows."""
 

@@ -4,7 +4,6 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from benchmarks.common.store import Run, select
-from benchmarks.quality.ablations import ABLATIONS
 from benchmarks.quality.runs import (
     DDP,
     EIGHT_BITS,
@@ -65,9 +64,6 @@ ROWS = (
     Row("resnet", 8, (RING,), seeds=1),
     Row("wide-resnet", 8, seeds=2),
     Row("distilgpt2", 2, seeds=1),
-)
-ABLATED_ROWS = tuple(
-    Row(*cell, (each.method, name)) for name, each in ABLATIONS.items() for cell in each.cells
 )
 QUANTIZED_ROWS = (
     *(Row(task, n, (FOUR_BITS,)) for task, n in dict.fromkeys(row[:2] for row in ROWS)),

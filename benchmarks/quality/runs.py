@@ -14,13 +14,11 @@ import torch.distributed as dist
 
 import consensus_opt
 from benchmarks.common.store import Run
-from benchmarks.common.unscaled import WITHOUT_COLUMNS, without_column_scales
-from benchmarks.quality.ablations import ABLATIONS
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import Single, Stacked, Training, fit, score
 from consensus_opt import ConsensusOptimizer, Method, NotFiniteError, RoundRecord, StackedTransport
 from consensus_opt.gradient_sync.exchanges import exchange_for
-from consensus_opt.optimizer.choices import Choices
+from consensus_opt.optimizer.fall_back import FallBack
 from consensus_opt.patching import patched
 
 DDP, LINE = "DDP", "controlled_streaming()"
@@ -61,12 +59,6 @@ def train(task: str, workers: int, method: str, seed: int, steps: int | None = N
 def _stage(training: Training, n: int, method: str, seed: int) -> Run:
     if method == DDP:
         return _as_ddp(training, n, seed)
-    if method == WITHOUT_COLUMNS:
-        with without_column_scales():
-            return train_with(training, n, recipe(FOUR_BITS), seed)
-    if ablation := ABLATIONS.get(method):
-        with ablation.change():
-            return _with_method(training, n, recipe(ablation.method), seed)
     return train_with(training, n, recipe(method), seed)
 
 
@@ -108,7 +100,7 @@ def _with_method(training: Training, n: int, method: Method, seed: int) -> Run:
         places = ({"transport": StackedTransport(n)} for _ in training.optimizers)
     optimizers = zip(workers.optimizers(), places, strict=True)
     # These runs show where streaming loses, which is why it falls back in a user's job.
-    with Warnings().listening() as heard, patched(Choices, falls_back=False):
+    with Warnings().listening() as heard, patched(FallBack, falls_back=False):
         wrapped = [wrap(each, method, **place) for each, place in optimizers]
         try:
             for step in fit(workers, wrapped, batches):
@@ -119,8 +111,6 @@ def _with_method(training: Training, n: int, method: Method, seed: int) -> Run:
         except NotFiniteError:
             return {"loss": math.nan, "warnings": heard.found}
     traffic = _bytes(wrapped) | waiting(records, training.steps)
-    blocking = sum(record.bits or 0 for record in records if record.is_awaited)
-    traffic["blocking_bits"] = round(blocking / len(wrapped) / training.steps, 3)
     return {**score(training, workers.result()), **traffic, "warnings": heard.found}
 
 

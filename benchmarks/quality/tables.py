@@ -7,9 +7,7 @@ from typing import NamedTuple
 
 from benchmarks.common import report
 from benchmarks.common.store import Run, select
-from benchmarks.quality import ablations
 from benchmarks.quality.rows import (
-    ABLATED_ROWS,
     FACTOR_TASKS,
     FACTOR_WORKERS,
     LOW_RANK_ROWS,
@@ -77,10 +75,10 @@ class _Setup(NamedTuple):
 
 
 def _setups(runs: Sequence[Run], seeds: Sequence[int]) -> list[_Setup]:
-    """Return the setups of `ROWS` and all others that have run, without DDP and the ablations."""
+    """Return the setups of `ROWS` and all others that have run, without DDP and low rank."""
     setups = {_Setup(row.task, row.workers, method) for row in ROWS for method in row.methods}
     for run in runs:
-        is_left_out = run["method"].startswith((DDP, LOW_RANK, *ablations.ABLATIONS))
+        is_left_out = run["method"].startswith((DDP, LOW_RANK))
         if run["task"] in TASKS and run["seed"] in seeds and not is_left_out:
             setups.add(_Setup(run["task"], run["workers"], run["method"], run.get("real", False)))
     return sorted(setups, key=lambda setup: (list(TASKS).index(setup.task), setup))
@@ -130,26 +128,6 @@ def variants(runs: Sequence[Run], seeds: Sequence[int] = SEEDS) -> str:
             rows.append([*names, _gap(pairs), _traffic(pairs), str(len(pairs))])
     headings = "method", "loss - DDP's", "bytes; blocking steps", "seeds"
     return report.markdown(["task", "workers", *headings], rows)
-
-
-def ablated(runs: Sequence[Run]) -> str:
-    """Return for each task the default rule against DDP, and each ablation against that rule."""
-    lines: dict[str, list[list[str]]] = {}
-    for task, workers, (method, name), _ in ABLATED_ROWS:
-        usual, changed = (
-            paired(runs, ablations.SEEDS, task, workers, each, False) for each in (method, name)
-        )
-        pairs = [(a, b) for a, _ in changed for b, _ in usual if a["seed"] == b["seed"]]
-        title = f"**{task}, {workers} workers{', ring' * (method != LINE)}**"
-        lines.setdefault(title, [[title, *_costs(usual)]]).append([name, *_costs(pairs)])
-    headings = "task, and change", "difference in loss", "bytes ÷ DDP's", "blocking bits"
-    return report.markdown(headings, [line for of_task in lines.values() for line in of_task])
-
-
-def _costs(pairs: Pairs) -> list[str]:
-    if not pairs or has_diverged(pairs):
-        return [_gap(pairs), "", ""]
-    return [_gap(pairs), fraction(pairs), f"{mean(pairs, 'blocking_bits'):.2f}"]
 
 
 def _gap(pairs: Pairs) -> str:

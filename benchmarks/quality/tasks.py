@@ -84,9 +84,6 @@ _GPT_ADAMW = _gpt(Inner(_ADAMW, 0.01))
 _CNN_ADAMW = _cnn(Inner(_ADAMW, 0.005))
 _CNN_SGD = _cnn(Inner(partial(optim.SGD, momentum=0.9, weight_decay=5e-4, fused=True), 0.05))
 _RESNET = shared(common.CIFAR_RESNET, has_batch_norm=True, in_turn=True, **_CIFAR)
-_NARROW = replace(
-    common.CIFAR_RESNET, model=models.narrow_resnet18, lr=0.2, steps=400, batch=256, warm_up=0.1
-)
 
 HELD_OUT = {
     "nadam": _gpt(Inner(partial(optim.NAdam, foreach=True), 0.005)),
@@ -162,7 +159,6 @@ TASKS = {
     "language-model": shared(common.LANGUAGE_MODEL),
     "make-run": shared(demo.TASK),
     "resnet": _RESNET,
-    "narrow-resnet18": shared(_NARROW, has_batch_norm=True, **_CIFAR),
     "wide-resnet": replace(_RESNET, model=partial(resnet8, channels=3, width=32), steps=500),
     "vit": shared(common.CIFAR_VIT, **_CIFAR),
     "distilgpt2": shared(replace(common.DISTILGPT2, batch=4), in_turn=True),

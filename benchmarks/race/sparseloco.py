@@ -2,8 +2,8 @@
 
 Each worker adds its local steps to an error buffer, and sends the largest entries of each tile of
 that buffer in 2 bits. All workers subtract the average of these messages, times an outer learning
-rate, from the shared weights, and continue from there. As in the authors' code, an entry is averaged
-over the workers that have sent it.
+rate, from the shared weights, and continue from there. As in the authors' code, an entry is
+averaged over the workers that have sent it.
 """
 
 import math

@@ -19,7 +19,8 @@ from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.replicas import group_into_workers
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.transports import SoloTransport, Transport
-lazy from consensus_opt.backends import horovod, horovod_gloo
+lazy from consensus_opt.backends.horovod.gloo import connect as beside_horovod
+lazy from consensus_opt.backends.horovod.transport import HorovodTransport
 lazy from consensus_opt.backends.mpi import runtime
 lazy from consensus_opt.backends.mpi.transport import MPITransport
 
@@ -79,9 +80,9 @@ def find_transport(timeout: float | None, replica_size: ReplicaSize = None) -> T
         workers = ddp.between_workers(replica_size, timeout) if size > 1 else None
         return workers or TorchTransport(timeout=timeout)
     if backend == "Horovod" and size > 1:
-        return horovod_gloo.connect(None, timeout, replica_size)
+        return beside_horovod(None, timeout, replica_size)
     if backend == "Horovod":
-        return horovod.HorovodTransport(timeout=timeout)
+        return HorovodTransport(timeout=timeout)
     if backend == "MPI":
         world = MPITransport(timeout=timeout)
         lifelines.watch(world, is_mpi=True)

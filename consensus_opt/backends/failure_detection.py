@@ -44,7 +44,7 @@ class LivenessCheck:
     Args:
         store: A store of torch that all ranks reach; others may use the keys that are no numbers.
         timeout: Seconds to wait for the other ranks' reports; at most 30 are used.
-        keeper: The rank whose process hosts the store, if any does.
+        store_rank: The rank whose process hosts the store, if any does.
 
     Attributes:
         reason: The mismatch that a rank has reported; empty if none has.
@@ -54,14 +54,16 @@ class LivenessCheck:
     reason = ""
 
     def __init__(
-        self, store: Any, rank: int, size: int, timeout: float, keeper: int | None = None
+        self, store: Any, rank: int, size: int, timeout: float, store_rank: int | None = None
     ) -> None:
         self.store = store
         self._rank = rank
         self._size = size
         self._seconds = min(timeout, _MAX_CHECK_SECONDS) + _GRACE_SECONDS
-        self._keeper = keeper
-        self._absent: list[int] | None = None if keeper is None or keeper == rank else [keeper]
+        self._store_rank = store_rank
+        self._absent: list[int] | None = (
+            None if store_rank is None or store_rank == rank else [store_rank]
+        )
         self.statuses: dict[int, str] = {}
 
     def note(self, cause: Exception) -> None:
@@ -118,7 +120,7 @@ class LivenessCheck:
                 if (report := self._read(rank)) is None:
                     continue
                 absent.remove(rank)
-                if rank == self._keeper:  # if it now exits with the store, it is not the cause
+                if rank == self._store_rank:  # if it now exits with the store, it is not the cause
                     self._absent = absent
                 text = report.decode(errors="replace")
                 if text != _FAILED and not text.startswith(_AT_ONCE):

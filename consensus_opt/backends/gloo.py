@@ -58,7 +58,7 @@ class GlooTransport(TorchTransport):
         self._gathers = 0
         self._calls = distributed_c10d.PrefixStore("calls", store)
         self._call(0)
-        self._adopt(process_groups.detached(self._place, timeout, host), store, keeper=0)
+        self._adopt(process_groups.detached(self._place, timeout, host), store, store_rank=0)
 
     def duplicate(self) -> GlooTransport:
         store = distributed_c10d.PrefixStore(f"duplicate {next(self._duplicates)}", self._place[0])

@@ -92,8 +92,8 @@ class TorchTransport(BackendTransport):
         self.announces_receives = not self.waits_on_device
         self._connected: set[torch.device] = set()
 
-    def _adopt(self, group: Any, store: Any, keeper: int | None) -> None:
-        """Send over this group, and close it in the end; rank ``keeper`` hosts the store."""
+    def _adopt(self, group: Any, store: Any, store_rank: int | None) -> None:
+        """Send over this group, and close it in the end; rank ``store_rank`` hosts the store."""
         self._group = group
         self._pid = os.getpid()
         self._finalizer = weakref.finalize(self, process_groups.release, group, self._pid)
@@ -102,7 +102,7 @@ class TorchTransport(BackendTransport):
         self._ledger = Ledger(self.job_ranks)
         _LIVE.add(self)
         statuses = distributed_c10d.PrefixStore("liveness", store)
-        self._liveness = LivenessCheck(statuses, self.rank, self.size, self.timeout, keeper)
+        self._liveness = LivenessCheck(statuses, self.rank, self.size, self.timeout, store_rank)
 
     def duplicate(self) -> TorchTransport:
         connect = partial(TorchTransport, self.group, self.timeout, self.bucket_bytes)

@@ -63,7 +63,8 @@ def save(
     """
     _check(optimizer, "save")
     optimizer.connect()  # the check of a round in flight may move the clock
-    optimizer.workers.keeper.agree_on_clock()
+    if optimizer.workers.identical is not None:  # with local steps, the rounds have seen to that
+        optimizer.workers.identical.agree_on_clock()
     state = _step_folder(folder, optimizer.clock)
     with optimizer.workers.own_weights():
         return optimizer.workers.save_to(state, partial(_save, model, optimizer, extra, evaluate))
@@ -258,7 +259,7 @@ def _file_index(model: nn.Module, optimizer: ConsensusOptimizer) -> tuple[int, i
     The ranks of a worker share one, unless they have tensors or residuals of their own.
     """
     transport = optimizer.transport
-    has_own = _has_private(model, optimizer) or optimizer.workers.keeper.has_residuals
+    has_own = _has_private(model, optimizer) or optimizer.workers.identical is not None
     number, files = transport.rank, 1 if transport.batch else transport.size
     for inside in transport.levels()[:-1]:
         in_worker = bool(gather_numbers(inside, [has_own]).any())

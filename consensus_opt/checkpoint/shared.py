@@ -21,7 +21,7 @@ def write_mean(optimizer: ConsensusOptimizer, saving: Save, mean: dict[str, Any]
     transport = optimizer.transport
     mean = marked(mean, saving.mark)
     trained = (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad)
-    own = () if optimizer.workers.keeper.are_identical else trained
+    own = () if optimizer.workers.own.are_identical else trained
     frozen = model_state.common(mean, transport, own)
     state = saving.target
     with raise_on_all_ranks(transport, f"write {state}"):
@@ -40,7 +40,7 @@ def write_mean(optimizer: ConsensusOptimizer, saving: Save, mean: dict[str, Any]
 def write_optimizer(optimizer: ConsensusOptimizer, saving: Save) -> dict[str, Any]:
     """Write the optimizer's tensors that all workers have, and return the rest; collective."""
     saved = optimizer.state_dict()
-    if optimizer.workers.keeper.has_local_steps:  # their states differ, so no message has to ask
+    if optimizer.workers.rounds is not None:  # their states differ, so no message has to ask
         return saved
     held = model_state.of_optimizer(saved)
     identical = model_state.common(held, optimizer.transport)

@@ -2,11 +2,11 @@
 
 import click
 
-from consensus_opt.backends import horovod_guards
+from consensus_opt.backends.horovod.guards import BACKEND as HOROVOD
 from consensus_opt.cli import advice, check, units
 from consensus_opt.cli.cluster import BASELINES, Cluster
 from consensus_opt.cli.link import PAUSE
-from consensus_opt.optimizer.choices import Choices
+from consensus_opt.optimizer.fall_back import FallBack
 from consensus_opt.patching import patched
 from consensus_opt.verify import meeting
 lazy from consensus_opt.verify import job, rows, table
@@ -88,7 +88,7 @@ def show_check(
         plan = "There is no plan for this layout of ranks: see the warning."
     elif params and step_time:
         measured = len(found.nodes), len(found.nodes[0]), link.bandwidth, link.latency
-        cluster = Cluster(*measured, engine, found.backend == horovod_guards.BACKEND)
+        cluster = Cluster(*measured, engine, found.backend == HOROVOD)
         plan = advice.advise(cluster, params, step_time)
     else:
         plan = "To get a method recommended, add --params and --step-time."
@@ -114,6 +114,6 @@ def verify(engine: str | None, only: tuple[str, ...], timeout: float) -> int:
     """  # noqa: D301
     selected = rows.select(only)
     # Some rows give each rank other targets on purpose, and compare streaming with its reference.
-    with patched(Choices, falls_back=False), job.connect(engine, timeout) as connected:
+    with patched(FallBack, falls_back=False), job.connect(engine, timeout) as connected:
         has_passed = table.run(connected, selected)
     return 0 if has_passed else 1

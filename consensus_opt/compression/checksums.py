@@ -1,6 +1,7 @@
 """A 64-bit checksum of a tensor's values, in a CPU kernel or in plain operations."""
 
 import os
+from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 
@@ -22,6 +23,16 @@ def checksum(tensor: Tensor, batch: tuple[int, ...] = ()) -> Tensor:
     if suits_kernel and is_array(rows, rows.dtype, rows.numel()) and _has_checksum_kernel():
         return _kernel_checksum(rows)
     return _plain_checksum(rows)
+
+
+@torch.no_grad()
+def checksum_of_sample(rows: Sequence[Tensor]) -> int:
+    """Return a checksum of 52 bits over up to 64 values of each tensor; not 0."""
+    samples = [row[:: max(1, len(row) // 64)][:64] for row in rows if len(row)]
+    if not samples:
+        return 1
+    values = torch.cat([part.to(samples[0].device, torch.float64) for part in samples])
+    return int(checksum(values.cpu())) % ((1 << 52) - 1) + 1
 
 
 @cache

@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from torch.optim import lr_scheduler
 
 from consensus_opt.elastic.job import Job
-from consensus_opt.rounds.agreement.alignment import layouts
-from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.context import RoundContext
+from consensus_opt.worker.alignment import layouts
 from consensus_opt.worker.handshake import describe
 
 _INITIAL = "initial_settings"
@@ -27,7 +27,7 @@ _FREE = {"params", "param_names", "foreach", "fused", "capturable", "last_epoch"
 
 
 def of_node(
-    context: Context, job: Job, stop: int, stateful: Sequence[Any], settings: dict[str, str]
+    context: RoundContext, job: Job, stop: int, stateful: Sequence[Any], settings: dict[str, str]
 ) -> dict[str, str]:
     """Return the description when the loop begins; ``settings`` are the initial ones."""
     inventory, optimizer = context.inventory, context.engine.optimizer
@@ -48,7 +48,7 @@ def of_node(
     return dict(json.loads(describe(same)))
 
 
-def initial_settings(context: Context) -> dict[str, str]:
+def initial_settings(context: RoundContext) -> dict[str, str]:
     """Return the settings of the parameter groups and layers, before training changes them."""
     same = {}
     for number, group in enumerate(context.engine.optimizer.param_groups):

@@ -12,7 +12,7 @@ from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.elastic.job import Job
 from consensus_opt.errors import TIMEOUT
-from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.context import RoundContext
 from consensus_opt.transports.transport import SoloTransport, Transport
 
 
@@ -23,7 +23,7 @@ def refuse(what: str, instead: str) -> NoReturn:
     )
 
 
-def check(context: Context) -> None:
+def check(context: RoundContext) -> None:
     """Refuse parameters and methods that need a fixed set of workers."""
     parameters, optimizer = context.engine.parameters(), context.engine.optimizer
     is_sharded = any(hasattr(p, "placements") or hasattr(p, "_fsdp_flattened") for p in parameters)
@@ -48,7 +48,7 @@ def default_timeout() -> float:
     return TIMEOUT if seconds == dist.constants.default_pg_timeout.total_seconds() else seconds
 
 
-def connect_ranks(context: Context, replica_size: ReplicaSize, timeout: float) -> Transport:
+def connect_ranks(context: RoundContext, replica_size: ReplicaSize, timeout: float) -> Transport:
     """Return a transport over the ranks of this node, which are one worker; collective."""
     here = place()
     size = dist.get_world_size() if dist.is_initialized() else here.size if here else 1
@@ -64,7 +64,7 @@ def connect_ranks(context: Context, replica_size: ReplicaSize, timeout: float) -
     return TorchTransport(timeout=3 * timeout)  # a rank may wait for another node first
 
 
-def device_of_messages(context: Context, job: Job) -> torch.device:
+def device_of_messages(context: RoundContext, job: Job) -> torch.device:
     """Return the parameters' device, unless NCCL could deadlock there.
 
     It does if a round's thread and DDP start operations in different orders on different ranks.
@@ -74,7 +74,7 @@ def device_of_messages(context: Context, job: Job) -> torch.device:
     return context.engine.parameters()[0].device
 
 
-def device_of_state(context: Context) -> torch.device:
+def device_of_state(context: RoundContext) -> torch.device:
     """Return where a newcomer assembles tensors: on the parameters' device, if they have one."""
     devices = {p.device for p in context.engine.parameters()}
     return devices.pop() if len(devices) == 1 else torch.device("cpu")

@@ -28,5 +28,5 @@ These modules serve that way:
 - ``routes/``: which ranks average gradients, under DDP, Horovod and MPI.
 
 The arithmetic is in ``compression/gradients/``. A script that wraps its optimizer reaches this
-package through ``optimizer/identical/``.
+package through ``worker``, for which ``start`` broadcasts the first weights.
 """

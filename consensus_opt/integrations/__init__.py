@@ -1,7 +1,8 @@
-"""Adapters for trainers: DeepSpeed, Horovod, Accelerate, Hugging Face's Trainer, Lightning, FSDP2.
+"""What a script imports to use a method with its library or framework.
 
-``ddp``, ``environment``, ``horovod_transport``, ``mpi`` and ``torch_distributed`` are the public
-paths of what :mod:`consensus_opt.backends` implements.
+``accelerate``, ``huggingface`` and ``lightning`` have subclasses that switch the prefix on, and
+``autopatch/`` has all that ``import consensus_opt`` changes in other libraries. The other modules
+give the public names of the adapters in ``engines/`` and of the transports in ``backends/``.
 """
 
 from importlib import import_module

@@ -11,9 +11,9 @@ from typing import Any
 
 from torch import nn
 
-from consensus_opt.integrations.autopatch import block
-from consensus_opt.integrations.autopatch.block import BLOCK, deepspeed_config
-from consensus_opt.integrations.deepspeed import consensus_of
+from consensus_opt.engines.deepspeed import block
+from consensus_opt.engines.deepspeed.block import BLOCK, deepspeed_config
+from consensus_opt.engines.deepspeed.start import consensus_of
 from consensus_opt.integrations.from_json import MethodLike, as_method
 from consensus_opt.methods import Method
 from consensus_opt.optimizer import ConsensusOptimizer

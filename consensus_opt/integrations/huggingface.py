@@ -74,7 +74,7 @@ class ConsensusTrainer(Trainer):
         needing_mean = [
             each
             for each in self.accelerator.consensus_optimizers
-            if not each.workers.keeper.are_identical or each.mean_model.has_modes
+            if not each.workers.own.are_identical or each.mean_model.has_modes
         ]
         # Trainer calls optimizer.eval(), which would average the buffers of identical workers too.
         with averaged(needing_mean), patched(self.optimizer, eval=lambda: None):

@@ -1,9 +1,9 @@
 """The constants of the default rule of ``controlled_streaming()``, and of streamed methods.
 
-Each *tuned* one has an ablation in ``benchmarks/quality/ablations.py``, whose runs are in
-``benchmarks/results``. The others were *set* for the reason given. The constants of the other
-rules stand in ``steering_rules.py``, those of write detection in ``rounds/streaming/writes.py``,
-and those of the quantizer in ``compression/parameters/``.
+A constant that is called *tuned* was chosen by ablations on the tasks of ``benchmarks/quality``.
+The others were *set* for the reason given, without any search. The constants of the other rules
+stand in ``steering_rules.py``, those of write detection in ``rounds/streaming/writes.py``, and
+those of the quantizer in ``compression/parameters/``.
 """
 
 # ---------------------------------------------------------------- the default target

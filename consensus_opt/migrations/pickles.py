@@ -13,12 +13,13 @@ from typing import Any
 _DDP_HOOK = "backends.ddp_hook:run"
 _BUCKET_HOOK = "gradient_sync.ddp:BucketHook"
 _DROPPED = "migrations.pickles:Dropped"
+_HOROVOD_ENGINE = {"HorovodEngine": "engines.horovod.engine:HorovodEngine"}
 _TELEMETRY = {
     name: f"worker.log.telemetry:{name}" for name in ("JsonLines", "RoundRecord", "TensorBoard")
 }
 MOVED = {
     # Up to 0.2.0.
-    "integrations.horovod_engine": {"HorovodEngine": "integrations.horovod.engine:HorovodEngine"},
+    "integrations.horovod_engine": _HOROVOD_ENGINE,
     "methods.recipes": {"Method": "methods.method:Method"},
     "optimizer.batch_norm": {"Recompute": "optimizer.mean_model.batch_norm:Recompute"},
     "optimizer.sharpness": {"Sharpness": "sharpness:Sharpness"},
@@ -28,13 +29,14 @@ MOVED = {
     "backends.quantized": {"_average": _DDP_HOOK, "_Hook": _BUCKET_HOOK},
     "quantized._ddp": {"_average": _DDP_HOOK, "_Hook": _BUCKET_HOOK},
     # Up to 0.7.0.
-    "integrations.horovod._engine": {"HorovodEngine": "integrations.horovod.engine:HorovodEngine"},
+    "integrations.horovod._engine": _HOROVOD_ENGINE,
     "methods._auto": {"Auto": "methods.auto:Auto", "Decision": _DROPPED},
     "quantized": {},
     "quantized._hook": {
         name: f"gradient_sync.hook:{name}" for name in ("QuantizedState", "quantized_hook")
     },
     # Up to 0.8.0.
+    "integrations.horovod.engine": _HOROVOD_ENGINE,
     "methods.auto": {"Decision": _DROPPED},
     "rounds.monitoring.telemetry": _TELEMETRY,
 }

@@ -1,6 +1,6 @@
-"""Changes the method of a running job: by ``set_method()``, by a load, or for ``choices.py``.
+"""Changes the method of a running job: by ``set_method()``, by a load, or to fall back.
 
-A change makes a keeper for the new method, which takes over the clock, the transports, the log and
+A change makes a worker for the new method, which takes over the clock, the transports, the log and
 the gradient route of the old one. That sends no message, so a load can do it. What is collective
 follows at once in ``set_method()``, and after a load in the next step.
 """
@@ -11,6 +11,7 @@ from weakref import ref
 
 import torch
 
+from consensus_opt.gradient_sync.worker import IdenticalWorker
 from consensus_opt.methods import Method
 from consensus_opt.methods.description.reading import rebuild
 from consensus_opt.methods.description.writing import are_same, describe
@@ -18,30 +19,30 @@ from consensus_opt.migrations.descriptions import is_choice_of_first_method
 from consensus_opt.optimizer.arguments import check_method
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.optimizer.grad_scaler import ScaledStep, scalers_of
-from consensus_opt.optimizer.identical.state import make_identical
-from consensus_opt.optimizer.identical.steps import GradientSteps
 from consensus_opt.optimizer.loads import Loads
+from consensus_opt.optimizer.make_identical import make_identical
 from consensus_opt.optimizer.mean_model.average import MeanModel
 from consensus_opt.optimizer.schedulers import progress_of_schedulers
 from consensus_opt.optimizer.views import Workers
-from consensus_opt.rounds.keeper import Keeper
+from consensus_opt.rounds.extensions import control_variates
 from consensus_opt.rounds.rounds import Rounds
-from consensus_opt.rounds.state_dict.format import METHOD
 from consensus_opt.worker.handshake import Call
 from consensus_opt.worker.parameters import Inventory
+from consensus_opt.worker.saved_state import METHOD
+from consensus_opt.worker.worker import Worker
 
 
-def keeper_for(
-    inventory: Inventory, method: Method, rounds: Callable[[Inventory, Method], Keeper] = Rounds
-) -> Keeper:
-    """Return a keeper of the method's family; ``rounds`` makes that of local steps."""
+def worker_for(
+    inventory: Inventory, method: Method, rounds: Callable[[Inventory, Method], Worker] = Rounds
+) -> Worker:
+    """Return a worker of the method's family; ``rounds`` makes that of local steps."""
     if method.keeps_workers_identical:
-        return GradientSteps(inventory, method)
+        return IdenticalWorker(inventory, method)
     return rounds(inventory, method)
 
 
 class MethodChanges:
-    """The changes of one optimizer, and all else that depends on its method outside of the keeper.
+    """The changes of one optimizer, and all else that depends on its method outside of the worker.
 
     Attributes:
         first_method: The method with which the job began, once it has another.
@@ -50,8 +51,8 @@ class MethodChanges:
 
     first_method: Method | None = None
     has_model = False
-    _retired: Sequence[Keeper] = ()
-    """The earlier keepers whose connections are still open."""
+    _retired: Sequence[Worker] = ()
+    """The earlier workers whose connections are still open."""
     _scalers: Sequence[ref[Any]] | None = None
     _loads: Loads | None = None
 
@@ -65,10 +66,10 @@ class MethodChanges:
         """Complete a change that a load has begun; collective."""
         if self._retired:
             self.settle()
-        keeper = self._workers.keeper
-        keeper.route.before_step()
+        worker = self._workers.own
+        worker.route.before_step()
         are_known = self._scalers is not None and all(each() for each in self._scalers)
-        if scaled and not (are_known or keeper.are_identical):  # only now do they know the wrapper
+        if scaled and not (are_known or worker.are_identical):  # only now do they know the wrapper
             self._scalers = [ref(each) for each in scalers_of(self._optimizer())]
         if self.unite() and scaled:  # the workers may have had different scales in this pass
             scaled.skip()
@@ -78,11 +79,10 @@ class MethodChanges:
 
         They differ after they have loaded the models of a method with local steps.
         """
-        keeper = self._workers.keeper
-        if not keeper.is_apart:
+        if not self._workers.are_apart:
             return False
         self._make_identical()
-        keeper.are_identical = True
+        self._workers.own.are_identical = True
         return True
 
     def set_method(self, method: Method) -> None:
@@ -91,30 +91,33 @@ class MethodChanges:
         self._optimizer().connect()
         text = describe(method)
         try:
-            new = self.checked_keeper(method)
+            new = self.checked_worker(method)
             method.control.validate(self._workers.context.total_steps)
         except (TypeError, ValueError, RuntimeError) as error:
             self._workers.handshake(Call.SET_METHOD, {"new method": text, "obstacle": error})
             raise
-        layout = new.needed_layout(self._workers.keeper.route)
+        layout = self._workers.own.route.layout() if method.keeps_workers_identical else {}
         agreed = self._workers.handshake(Call.SET_METHOD, {"new method": text, **layout})
         if are_same(method, self._workers.context.method):
             return
-        self._workers.keeper.finish_round()
-        self._workers.keeper.reset_inner_optimizer()
-        if method.needs_identical_workers and not self._workers.keeper.are_identical:
+        old = self._workers.rounds
+        if old is not None:
+            old.finish_round()
+        control_variates.reset(self._workers.context.engine.state)
+        if method.needs_identical_workers and not self._workers.own.are_identical:
             self._make_identical()
-        old = self._workers.keeper
         self.install(new, is_named=True)
-        new.inherit(old)
         if agreed.clock == 0:
             self.first_method = method  # a state that names none loads as under the constructor
-        new.begin_period(agreed.clock, agreed.lr)
+        if isinstance(new, Rounds):
+            if old is not None:
+                new.inherit(old)
+            new.begin_period(agreed.clock, agreed.lr)
         self.settle()
 
     def check_between_steps(self) -> None:
         """Raise unless the job can change its method at this moment."""
-        self._workers.keeper.workers.check(Call.SET_METHOD)
+        self._workers.own.collectives.check(Call.SET_METHOD)
         self._workers.context.check_outside_join("set_method()")
         self._mean_model.check_absent("set_method()")
         if self._optimizer()._is_stepping:
@@ -123,24 +126,23 @@ class MethodChanges:
                 "between two steps, under Lightning in on_train_batch_start()"
             )
 
-    def checked_keeper(self, method: Method) -> Keeper:
-        """Return a keeper for this method, or raise if the job cannot take it; nothing changes."""
+    def checked_worker(self, method: Method) -> Worker:
+        """Return a worker for this method, or raise if the job cannot take it; nothing changes."""
         context = self._workers.context
         check_method(method, self._optimizer().inner)
-        new = keeper_for(context.inventory, method)
+        new = worker_for(context.inventory, method)
         new.check(context.transport, context.shards)
-        new.check_route(self._workers.keeper.route)
+        new.check_route(self._workers.own.route)
         context.engine.check_method(method)
         return new
 
-    def install(self, new: Keeper, is_named: bool) -> None:
-        """Let a new keeper take over, without communicating."""
-        old = self._workers.keeper
+    def install(self, new: Worker, is_named: bool) -> None:
+        """Let a new worker take over, without communicating."""
+        old = self._workers.own
         self.first_method = self.first_method or old.context.method
         new.take_over(old, is_named)
         self._retired = [*self._retired, old]
-        self._workers.keeper = new
-        self._mean_model.keeper = new
+        self._workers.own = new
         new.route_gradients()
         self.follow_method()
 
@@ -148,22 +150,23 @@ class MethodChanges:
         """Open the connections of the new method, and close those of the earlier; collective."""
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             torch.cuda.synchronize()  # side streams may still use what is freed here
-        self._workers.keeper.open()
+        self._workers.own.open()
         for old in self._retired:
             old.close()
         self._retired = ()
-        self._workers.keeper.open_call_counter()
+        if self._workers.rounds is not None:
+            self._workers.rounds.open_call_counter()
         transport = self._workers.context.transport
         for each in transport, *transport.levels():
             each.free_scratch()
 
     def follow_method(self) -> None:
         """Set up what the optimizer itself does differently under its present method."""
-        keeper = self._workers.keeper
-        context = keeper.context
+        context = self._workers.context
         self._connection.note_method()
         context.engine.follow_method(context.method)
-        keeper.check_models()
+        if self._workers.rounds is not None:
+            self._workers.rounds.check_models()
         if self._loads is not None:
             self._loads.remove()
             self._loads = None
@@ -183,16 +186,16 @@ class MethodChanges:
         active = self._workers.context.method
         method = (self.first_method or active) if text is None else rebuild(text, active)
         if not are_same(method, active):
-            self._workers.keeper.workers.check(Call.SET_METHOD)
-            self.install(self.checked_keeper(method), is_named=text is not None)
+            self._workers.own.collectives.check(Call.SET_METHOD)
+            self.install(self.checked_worker(method), is_named=text is not None)
         elif self._workers.context.saves_method != (text is not None):
-            self._workers.keeper.configure(saves_method=text is not None)
+            self._workers.own.configure(saves_method=text is not None)
 
     def _make_identical(self) -> None:
         """Give all workers the mean model and moments, and all else from worker 0; collective."""
-        keeper = self._workers.keeper
+        worker = self._workers.own
         self._mean_model.synchronize("average")
-        context = keeper.context
+        context = worker.context
         scalers = [scaler for each in self._scalers or () if (scaler := each()) is not None]
         counters = [*context.engine.counters(), *progress_of_schedulers(context.engine)]
-        make_identical(context, context.trained(keeper.state.moved), scalers, counters)
+        make_identical(context, context.trained(worker.state.moved), scalers, counters)

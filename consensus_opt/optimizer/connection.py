@@ -45,19 +45,21 @@ class Connection:
         is_default: bool = False,
     ) -> None:
         """Use these transports, or find the workers if they are unknown or have changed."""
-        keeper = self._workers.keeper
+        worker = self._workers.own
         if transport is not None:
             self.attach(transport, shards, is_default)
-            keeper.open()
+            worker.open()
             return
-        new = keeper.context.engine.new_transport()
+        new = worker.context.engine.new_transport()
         if new is not None:
-            keeper.connect(new, restarted=True)
-            keeper.checks.start([])
+            if self._workers.rounds is not None:
+                self._workers.rounds.note_restart()
+            worker.connect(new)
+            worker.checks.start([])
             new.attach(self._optimizer())
-            keeper.route.transport = new
-            keeper.route_gradients()
-            keeper.open()
+            worker.route.transport = new
+            worker.route_gradients()
+            worker.open()
         elif not self.is_open:
             if self.shards > 1:
                 raise RuntimeError(
@@ -68,19 +70,19 @@ class Connection:
 
     def attach(self, transport: Transport, shards: Transport | None, is_default: bool) -> None:
         """Use these transports, and route the gradients, without communicating."""
-        keeper = self._workers.keeper
-        keeper.connect(transport, shards)
+        worker = self._workers.own
+        worker.connect(transport, shards)
         self.is_open = True
         if self._is_scripts_own:
             Connection.is_in_use = True
             UNDER_PREFIX.clear()
-        self.shards = keeper.context.shards.size
+        self.shards = worker.context.shards.size
         transport.attach(self._optimizer())
         route = find_route(self._optimizer(), transport, is_default)
-        if type(route) is not type(keeper.route):  # otherwise the old one knows more
-            keeper.route = route
-        keeper.route.transport = transport
-        keeper.route_gradients()
+        if type(route) is not type(worker.route):  # otherwise the old one knows more
+            worker.route = route
+        worker.route.transport = transport
+        worker.route_gradients()
 
     def earlier_rounds(self) -> str:
         """Return whose earlier wrapper of the inner optimizer has let the workers differ."""
@@ -94,7 +96,7 @@ class Connection:
 
     def find_transport(self) -> Transport:
         """Return the transport of an elastic job, or of the backend that runs in this process."""
-        own = self._workers.keeper.workers.find_transport(self.timeout, self.replica_size)
+        own = self._workers.own.collectives.find_transport(self.timeout, self.replica_size)
         if own is not None:
             return own
         model = next(iter(self._workers.context.inventory.models), None)

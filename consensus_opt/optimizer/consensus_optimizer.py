@@ -1,7 +1,7 @@
 """ConsensusOptimizer: the optimizer that the user holds.
 
-Around the inner step it calls ``GradientSteps``, whose workers have averaged their gradients in the
-backward pass, or ``Rounds``, which communicates when a round is due.
+Around the inner step it calls its ``Worker``. That is an ``IdenticalWorker``, which has averaged
+its gradients in the backward pass, or ``Rounds``, which communicates when a round is due.
 """
 
 import copy
@@ -24,9 +24,9 @@ from consensus_opt.methods.description.calls import as_call
 from consensus_opt.migrations import pickles
 from consensus_opt.optimizer import means, state_dicts
 from consensus_opt.optimizer.arguments import check_kinds
-from consensus_opt.optimizer.change import MethodChanges, keeper_for
-from consensus_opt.optimizer.choices import Choices
+from consensus_opt.optimizer.change import MethodChanges, worker_for
 from consensus_opt.optimizer.connection import Connection
+from consensus_opt.optimizer.fall_back import FallBack
 from consensus_opt.optimizer.grad_scaler import (
     SCALER_ATTRIBUTES,
     ScaledStep,
@@ -41,15 +41,15 @@ from consensus_opt.optimizer.start import Start, warn_of_lost_state
 from consensus_opt.optimizer.state_dicts import KEY
 from consensus_opt.optimizer.steps import steps
 from consensus_opt.optimizer.views import Models, Workers
-from consensus_opt.rounds.broadcast import Broadcast
-from consensus_opt.rounds.extensions.extension import Step
-from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.transport import Transport
+from consensus_opt.worker.broadcast import Broadcast
 from consensus_opt.worker.engine import Engine
 from consensus_opt.worker.handshake import Call
 from consensus_opt.worker.log.telemetry import Sink, as_sinks
 from consensus_opt.worker.parameters import Inventory
+from consensus_opt.worker.step import Step
+from consensus_opt.worker.worker import Worker
 
 _SETTINGS = (bool, int, float, str, Tensor, tuple, list, dict)
 
@@ -147,30 +147,31 @@ class ConsensusOptimizer(torch.optim.Optimizer):
             self.total_steps = total_steps
         self._connection.timeout = None if timeout is None else seconds(timeout)
         self._connection.replica_size = replica_size
-        self._keeper.broadcast = Broadcast.of(broadcast)
-        self._keeper.monitor.sinks = as_sinks(telemetry)
+        self._worker.broadcast = Broadcast.of(broadcast)
+        self._worker.monitor.sinks = as_sinks(telemetry)
         found = transport or self._connection.find_transport()
         self._connection.open(found, shards, is_default=transport is None)
-        context = self._keeper.context
+        context = self._worker.context
         earlier_rounds = self._connection.earlier_rounds() if context.transport.size > 1 else ""
         if earlier_rounds:
-            self._keeper.are_identical = False
+            self._worker.are_identical = False
         holds_only_private = transport is not None and not context.inventory.shared()
-        if self._connection.shards > 1 or (holds_only_private and self._keeper.route.watch is None):
+        if self._connection.shards > 1 or (holds_only_private and self._worker.route.watch is None):
             context.inventory.share_all()  # this transport connects equal shards, or equal experts
         if transport is None and context.transport.size > 1:
-            refuse_split_model(taken_for_replicas(self._keeper))
+            refuse_split_model(taken_for_replicas(self._worker))
         warn_of_unordered_nccl(context.transport, context.shards, context.engine.parameters())
         self._changes.has_model = model is not None
         self._changes.follow_method()
-        self._choices.heed_adalora()
+        self._fall_back.heed_adalora()
         if context.ranks_per_node > 1 and not context.is_elastic:
-            self._keeper.checks.start([])  # so the node can tell whether all its ranks have loaded
+            self._worker.checks.start([])  # so the node can tell whether all its ranks have loaded
         carried = state_dicts.take_carried(optimizer)
         if carried is not None:
             self._load_own(carried)  # the optimizer was loaded before it was wrapped
-            state_dicts.reassign(carried, self._keeper)
-            warn_of_lost_state(self._keeper.context, carried["worker"])
+            state_dicts.reassign(carried, self._worker)
+            if self.workers.rounds is not None:
+                warn_of_lost_state(self.workers.rounds.context, carried["worker"])
         self._start.run(earlier_rounds)
 
     def _set_up(
@@ -188,15 +189,15 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         self._start = Start(self)
         inventory = Inventory(engine or Engine(optimizer), Models(models, self._start.add_models))
         # Only a copy has no engine, and that is no member of an elastic job.
-        keeper = keeper_for(inventory, method, Rounds if engine is None else find_rounds)
-        vars(self).update(workers=Workers(keeper), mean_model=MeanModel(optimizer, keeper))
+        workers = Workers(worker_for(inventory, method, Rounds if engine is None else find_rounds))
+        vars(self).update(workers=workers, mean_model=MeanModel(optimizer, workers))
         self._connection = Connection(self, self.workers, self._is_scripts_own)
         self._changes = MethodChanges(self, self._connection)
-        self._choices = Choices(self, self.workers, self._changes)
+        self._fall_back = FallBack(self, self.workers, self._changes)
 
     @property
-    def _keeper(self) -> Keeper:
-        return self.workers.keeper
+    def _worker(self) -> Worker:
+        return self.workers.own
 
     @property
     def inner(self) -> torch.optim.Optimizer:
@@ -217,18 +218,18 @@ class ConsensusOptimizer(torch.optim.Optimizer):
     @property
     def method(self) -> Method:
         """The ``Method`` in use; ``set_method()`` changes it."""
-        return self._keeper.context.method
+        return self._worker.context.method
 
     @property
     def total_steps(self) -> int | None:
         """Number of steps that training will take, or None; set it to one number on all ranks."""
-        return self._keeper.context.total_steps
+        return self._worker.context.total_steps
 
     @total_steps.setter
     def total_steps(self, steps: int) -> None:
         example = "total_steps=epochs * len(loader)"
-        self._keeper.configure(total_steps=integer(steps, "total_steps", example))
-        self._keeper.monitor.expected_steps = None
+        self._worker.configure(total_steps=integer(steps, "total_steps", example))
+        self._worker.monitor.expected_steps = None
 
     def expect_steps(self, steps: int) -> None:
         """Pass the number of steps that a scheduler or a framework expects; on all ranks.
@@ -236,7 +237,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         It becomes ``total_steps``, unless that is already set or the method's schedules depend on
         it. In either case it warns if the period is longer than the training.
         """
-        monitor = self._keeper.monitor
+        monitor = self._worker.monitor
         if steps < 1 or (self.total_steps is not None and monitor.expected_steps is None):
             return
         if self.method.ignores_total_steps:
@@ -246,17 +247,17 @@ class ConsensusOptimizer(torch.optim.Optimizer):
     @property
     def clock(self) -> int:
         """Calls of ``step()`` so far."""
-        return self._keeper.state.clock
+        return self._worker.state.clock
 
     @property
     def rounds(self) -> int:
         """Rounds so far."""
-        return self._keeper.state.rounds
+        return self._worker.state.rounds
 
     @property
     def bytes_sent(self) -> int:
         """Payload bytes that this process has sent in rounds so far."""
-        return self._keeper.monitor.log.bytes_sent
+        return self._worker.monitor.log.bytes_sent
 
     def summary(self) -> dict[str, float]:
         """Return this process's statistics since its first step, without communicating.
@@ -272,14 +273,14 @@ class ConsensusOptimizer(torch.optim.Optimizer):
           ``quantization_error``, if the method has them
         - ``differed_at_step``, only if ``quantized_gradients()`` has found that its workers differ
         """
-        return self._keeper.monitor.log.figures()
+        return self._worker.monitor.log.figures()
 
     def log_summary(self) -> None:
         """Print the summary that rank 0 otherwise prints at exit."""
-        self._keeper.monitor.log.summarize()
+        self._worker.monitor.log.summarize()
 
     def __repr__(self) -> str:
-        workers = self._keeper.state.workers
+        workers = self._worker.state.workers
         method = as_call(self.method)
         return f"{type(self).__name__}({method}, workers={workers}) around {self._inner!r}"
 
@@ -301,7 +302,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         """
         arguments = () if arguments == (None,) else arguments
         keywords = {} if keywords == {"closure": None} else keywords
-        if not self._keeper.context.engine.begin_step():
+        if not self._worker.context.engine.begin_step():
             self._is_asked_by_dcp = isinstance(self._inner, torch.optim.Optimizer)  # not ZeRO
             return self._inner.step(*arguments, **keywords)
         self.mean_model.check_absent("step()")
@@ -325,22 +326,21 @@ class ConsensusOptimizer(torch.optim.Optimizer):
             )
         self._connection.open()
         self._changes.before_step(self._scaled)
-        if self._keeper.context.join == "stop":
-            stop_with_others(self._keeper)
+        rounds = self.workers.rounds
+        if rounds is not None and rounds.context.join == "stop":
+            stop_with_others(rounds)
         self._start.end()
         step = self._scaled or Step(self._inner.step)
         vars(self)["_last"] = step
         step.has_gradients &= not has_closure  # a closure computes them in the inner step
         step.is_compiled = is_compiled or hasattr(self._inner.step, "_torchdynamo_orig_callable")
-        self._keeper.before_update(step)
+        self._worker.before_update(step)
         return step
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _end_step(self, step: Step) -> None:
-        self._keeper.after_update(step)
-        self._choices.after_step()
-        if self._keeper.context.timer.is_exposure_due:
-            self._keeper.expose()
+        self._worker.after_update(step)
+        self._fall_back.after_step()
 
     @staticmethod
     def profile_hook_step(func: Callable[..., Any]) -> Callable[..., Any]:
@@ -391,7 +391,8 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         workers pass one loss each. Under ``dppf()`` it goes into the records, from which
         ``consensus-opt report`` tells whether the model underfits.
         """
-        self._keeper.report_loss(loss)
+        if self.workers.rounds is not None:
+            self.workers.rounds.report_loss(loss)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group to the inner optimizer. Call it on all ranks.
@@ -401,11 +402,11 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         that lie outside of it, unless you have passed ``broadcast=True``.
         """
         if "_inner" in vars(self):
-            known = {id(p) for p in self._keeper.context.engine.start_values()}
+            known = {id(p) for p in self._worker.context.engine.start_values()}
             self._inner.add_param_group(param_group)
-            new = [p for p in self._keeper.context.engine.start_values() if id(p) not in known]
-            if self._keeper.broadcast:
-                self._keeper.add_parameters(new)
+            new = [p for p in self._worker.context.engine.start_values() if id(p) not in known]
+            if self._worker.broadcast:
+                self._worker.add_parameters(new)
 
     # ------------------------------------------------------------------ the inner optimizer
 
@@ -435,7 +436,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
                     "the step: optimizer.base_optimizer = ConsensusOptimizer("
                     "optimizer.base_optimizer, ...)"
                 )
-            elif "workers" in vars(self) and not self._keeper.has_local_steps:
+            elif "workers" in vars(self) and self.workers.identical is not None:
                 return value
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}{hint}")
 
@@ -460,7 +461,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
                 "this is a copy of an optimizer, and finds the other workers in its first step; "
                 "call optimizer.connect() on all ranks to find them now"
             )
-        return self._keeper.context.transport
+        return self._worker.context.transport
 
     def connect(
         self, transport: Transport | None = None, shards: Transport | None = None
@@ -472,7 +473,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         """
         self._connection.open(transport, shards)
         if self.transport.drain is not None:  # the caller's messages would mix with those in flight
-            self._keeper.drain()
+            self._worker.drain()
         return self.transport
 
     def set_method(self, method: Method) -> None:
@@ -491,7 +492,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         """
         with self.workers.own_weights():
             self._changes.set_method(method)
-        self._choices.restart()
+        self._fall_back.restart()
 
     def follow_saved_method(self, saved: dict[str, Any]) -> None:
         """Take the method that a loaded ``"consensus"`` entry asks for, without communicating."""
@@ -559,7 +560,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
     def mean_of(self, value: float | Tensor) -> float:
         """Return the mean of a number over the workers, bitwise identical on all; collective."""
         self.connect()
-        return self._keeper.workers.atomically(lambda: means.of_number(self._keeper, value))
+        return self._worker.collectives.atomically(lambda: means.of_number(self._worker, value))
 
     def ensemble(self, outputs: Tensor) -> Tensor:
         """Return the mean over the workers of their own models' ``outputs``; a collective call.
@@ -570,12 +571,12 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         """
         self.connect()
         self.mean_model.check_absent("ensemble()")
-        return self._keeper.workers.atomically(lambda: means.of_outputs(self._keeper, outputs))
+        return self._worker.collectives.atomically(lambda: means.of_outputs(self._worker, outputs))
 
     def consensus_distance(self) -> float:
         """Return ``Xi = sqrt(mean_m ||x_m - x_A||^2)`` over all parameters, exactly; collective."""
         self.connect()
-        distances = self._keeper.workers.atomically(self.mean_model.distances)
+        distances = self._worker.collectives.atomically(self.mean_model.distances)
         return math.hypot(*distances.values())
 
     def consensus_distances(self) -> dict[str, float]:
@@ -594,7 +595,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         for model in self.mean_model.models[:1]:
             names |= {id(p): name for name, p in model.named_parameters()}
         self.connect()
-        found = self._keeper.workers.atomically(self.mean_model.distances)
+        found = self._worker.collectives.atomically(self.mean_model.distances)
         return {name: found[key] for key, name in names.items() if key in found}
 
     @contextmanager
@@ -610,7 +611,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
           raises ``EndOfDataError``, which the block catches. If the last batch called
           ``scaler.unscale_``, call ``scaler.update()`` after the block.
         """
-        with joined(self._keeper, uneven, self._answer_others):
+        with joined(self._worker, uneven, self._answer_others):
             yield
 
     def _answer_others(self) -> None:
@@ -619,9 +620,9 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         call = None
         with self.workers.own_weights():
             while self.transport.size > 1 and call not in (Call.ENDED, Call.ASK):
-                call = self._keeper.answer()
+                call = self._worker.answer()
                 self.mean_model.answer(call)
-        self._choices.refuse_risk()
+        self._fall_back.refuse_risk()
 
     # ------------------------------------------------------------------ checkpoints and copies
 
@@ -634,8 +635,9 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         """
         for pre_hook in self._optimizer_state_dict_pre_hooks.values():
             pre_hook(self)
-        self._keeper.monitor.saves.note()
-        state = state_dicts.with_rounds(self._inner.state_dict(), self._keeper)
+        if self.workers.rounds is not None:
+            self.workers.rounds.round_monitor.saves.note()
+        state = self.workers.with_state(self._inner.state_dict())
         if self._is_asked_by_dcp:  # of a flattened state, it loads only the keys that a group has
             self.param_groups[0][KEY] = {}
         for post_hook in self._optimizer_state_dict_post_hooks.values():
@@ -658,28 +660,29 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         carried = None
         if state_dict or own is None:
             state_dicts.restore_indices(state_dict)
-            self._inner.load_state_dict(state_dicts.in_own_order(state_dict, self._keeper))
+            self._inner.load_state_dict(state_dicts.in_own_order(state_dict, self._worker))
             carried = state_dicts.take_carried(self._inner)
         own = own or carried
         if own:
-            self._load_own(state_dicts.unpacked(own, carried, self._keeper))
+            self._load_own(state_dicts.unpacked(own, carried, self._worker))
             if self.clock:
                 self._start.restore_added()
-        elif self._keeper.needs_own_state:
-            self._keeper.reset_memory()
+        elif self._worker.needs_own_state:
+            self._worker.reset_memory()
             if self._is_scripts_own:  # consensus-opt run counts the earlier steps in other ways
                 warn(
                     f"the checkpoint has no {KEY!r} entry: it is of an optimizer without "
                     f"ConsensusOptimizer; the communication clock stays at {self.clock}",
                     stacklevel=2,
                 )
-        self._keeper.note_load()
+        if self.workers.identical is not None:
+            self.workers.identical.note_load()
         for post_hook in self._optimizer_load_state_dict_post_hooks.values():
             post_hook(self)
 
     def _load_own(self, saved: dict[str, Any]) -> None:
         self.follow_saved_method(saved)
-        self._keeper.load(saved)
+        self._worker.load(saved)
 
     def reset_memory(self) -> None:
         """Reset the method's state after loading weights alone; call it on all ranks.
@@ -689,18 +692,18 @@ class ConsensusOptimizer(torch.optim.Optimizer):
             moving centre, error feedback, control variates, and a round in flight. The clock and
             the inner optimizer are unchanged. It does not communicate.
         """
-        self._keeper.reset_memory()
+        self._worker.reset_memory()
 
     def __getstate__(self) -> dict[str, Any]:
-        context = self._keeper.context
+        context = self._worker.context
         return {
             "held": (self._inner, self.method, list(self.models)),
             "settings": (
                 self._connection.timeout,
                 self._connection.replica_size,
-                int(self._keeper.broadcast),
+                int(self._worker.broadcast),
             ),
-            "rounds": self._keeper.save(),
+            "rounds": self._worker.save(),
             "workers": (context.total_steps, self._connection.shards),
             "agreed": {"order": context.order, "whole": context.replicated},
             "has private": context.inventory.has_private,
@@ -711,13 +714,13 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         state = pickles.upgrade_optimizer(state)
         self._set_up(*state["held"])
         self._connection.timeout, self._connection.replica_size, broadcast = state["settings"]
-        self._keeper.broadcast = Broadcast(broadcast)
+        self._worker.broadcast = Broadcast(broadcast)
         total_steps, self._connection.shards = state["workers"]
-        self._keeper.configure(total_steps=total_steps)
+        self._worker.configure(total_steps=total_steps)
         if agreed := state["agreed"]:
-            self._keeper.configure(order=agreed["order"], replicated=agreed["whole"])
+            self._worker.configure(order=agreed["order"], replicated=agreed["whole"])
         if not state["has private"]:
-            self._keeper.context.inventory.share_all()
+            self._worker.context.inventory.share_all()
         self._load_own(state["rounds"])
         self._changes.first_method = state["first method"]
 
@@ -727,7 +730,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         twin.__setstate__(copy.deepcopy(self.__getstate__(), memo))
         twin._connection.attach(self.transport, self.workers.shards, is_default=False)
         if self.transport.drain is not None:
-            twin._keeper.drain()
+            twin._worker.drain()
         return twin
 
 

@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler, OptState
 
 from consensus_opt.patching import find_caller, instances
-from consensus_opt.rounds.extensions.extension import Step
+from consensus_opt.worker.step import Step
 
 SCALER_ATTRIBUTES = ("grad_scale", "found_inf")
 """What GradScaler sets on an optimizer for one step."""

@@ -5,10 +5,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
 from consensus_opt.errors import EndOfDataError
-from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.rounds.plan import is_due
+from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.rounds.streaming.parts import is_awaited
 from consensus_opt.worker.handshake import Call
+from consensus_opt.worker.worker import Worker
 
 _JOIN_MODES = ("continue", "stop")
 _OPEN = threading.local()
@@ -16,7 +17,7 @@ _OPEN = threading.local()
 
 
 @contextmanager
-def joined(keeper: Keeper, uneven: str, answer_others: Callable[[], None]) -> Iterator[None]:
+def joined(worker: Worker, uneven: str, answer_others: Callable[[], None]) -> Iterator[None]:
     """Run the script's loop, and then answer the workers that have more data."""
     if uneven not in _JOIN_MODES:
         raise ValueError(
@@ -30,28 +31,33 @@ def joined(keeper: Keeper, uneven: str, answer_others: Callable[[], None]) -> It
             "round is next: give all ranks equally many batches, "
             "DistributedSampler(dataset, drop_last=True)"
         )
-    keeper.check_join()
-    keeper.workers.check(Call.ENDED)
+    if not isinstance(worker, Rounds) and worker.context.transport.size > 1:
+        raise RuntimeError(
+            "join() lets a worker without data take part in rounds, and "
+            f"{worker.context.method.name} has none; write 'with ddp_model.join():', or give all "
+            "ranks equally many batches"
+        )
+    worker.collectives.check(Call.ENDED)
     _OPEN.block = True
-    keeper.configure(join=uneven)
+    worker.configure(join=uneven)
     try:
         with suppress(EndOfDataError):
             yield
             answer_others()
     finally:
         _OPEN.block = False
-        keeper.configure(join=None)
+        worker.configure(join=None)
 
 
-def stop_with_others(keeper: Keeper) -> None:
+def stop_with_others(worker: Rounds) -> None:
     """Before a step with a round, raise ``EndOfDataError`` if a worker has no more data."""
-    if not (is_due(keeper.context, keeper.state) or is_awaited(keeper.context, keeper.state)):
+    if not (is_due(worker.context, worker.state) or is_awaited(worker.context, worker.state)):
         return
-    with keeper.context.guard.hold():
-        agreed = keeper.checks.before_call(Call.ASK)
+    with worker.context.guard.hold():
+        agreed = worker.checks.before_call(Call.ASK)
     ended = list(agreed.ended)
     if ended:
         raise EndOfDataError(
-            f"ranks {ended} have run out of data before step {keeper.state.clock + 1}, and "
+            f"ranks {ended} have run out of data before step {worker.state.clock + 1}, and "
             "join('stop') ends the loop on all ranks"
         )

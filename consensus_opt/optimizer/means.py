@@ -7,23 +7,23 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.keeper import Keeper
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.pipeline import Pipeline
 from consensus_opt.transports.raise_on_all_ranks import check_equally_many
 from consensus_opt.transports.tensors import layout
 from consensus_opt.transports.transport import Pending, Transport, total
+from consensus_opt.worker.context import Context
 from consensus_opt.worker.handshake import Call
+from consensus_opt.worker.worker import Worker
 
 
-def of_number(keeper: Keeper, value: float | Tensor) -> float:
+def of_number(worker: Worker, value: float | Tensor) -> float:
     """Return the mean of a number over all ranks."""
-    context = keeper.context
+    context = worker.context
     context.check_outside_join("mean_of()")
     own = _one_number(value, context.transport.batch)
     with context.guard.hold():
-        keeper.checks.before_call(Call.MEAN_OF)
+        worker.checks.before_call(Call.MEAN_OF)
         own = context.transport.of_worker(own.unsqueeze(-1))
         rows = context.transport.gather(total(own, context.shards) / context.shards.size)
     return float(rows.mean())
@@ -42,18 +42,18 @@ def _one_number(value: Any, batch: tuple[int, ...]) -> Tensor:
     return own.reshape(batch if own.numel() > 1 else ()).expand(batch)
 
 
-def of_outputs(keeper: Keeper, outputs: Tensor) -> Tensor:
+def of_outputs(worker: Worker, outputs: Tensor) -> Tensor:
     """Return the mean of a tensor over the workers."""
-    keeper.context.check_outside_join("ensemble()")
+    worker.context.check_outside_join("ensemble()")
     if not outputs.is_floating_point():
         raise TypeError(
             f"outputs are {outputs.dtype}, and ensemble() forms their mean; write "
             "optimizer.ensemble(model(x).softmax(-1)).argmax(-1)"
         )
     mean = outputs.detach().clone(memory_format=torch.contiguous_format)
-    transport = keeper.context.transport
-    with keeper.context.guard.hold():
-        keeper.checks.before_call(Call.ENSEMBLE, {"outputs": layout(mean, transport.batch)})
+    transport = worker.context.transport
+    with worker.context.guard.hold():
+        worker.checks.before_call(Call.ENSEMBLE, {"outputs": layout(mean, transport.batch)})
         transport.mean(mean.view(*transport.batch, -1))
     return mean[0] if transport.batch else mean
 

@@ -1,6 +1,6 @@
 """Refuses a model that is split over ranks, where the workers would average its different parts.
 
-DDP's route refuses a DDP over some of the ranks, and ``rounds/context.py`` DTensors.
+DDP's route refuses a DDP over some of the ranks, and ``worker/context.py`` DTensors.
 """
 
 import sys
@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from torch import Tensor
 
 from consensus_opt.patching import instances
-from consensus_opt.rounds.keeper import Keeper
+from consensus_opt.worker.worker import Worker
 
 
 def how_split(parameters: Iterable[Tensor]) -> str:
@@ -24,10 +24,10 @@ def how_split(parameters: Iterable[Tensor]) -> str:
     return ""
 
 
-def taken_for_replicas(keeper: Keeper) -> list[Tensor]:
+def taken_for_replicas(worker: Worker) -> list[Tensor]:
     """Return what the method would average or broadcast, outside of a DDP over all ranks."""
-    context = keeper.context
-    watch = keeper.route.watch
+    context = worker.context
+    watch = worker.route.watch
     if watch is not None and not watch.has_any:  # no DDP has yet told which are rank-local
         return [each for each in watch.held() if not context.engine.is_private(each)]
     ranks = context.transport.size * context.ranks_per_node

@@ -9,11 +9,11 @@ from torch import Tensor, nn
 
 from consensus_opt.compression.checksums import checksum
 from consensus_opt.compression.parameters import compressor
-from consensus_opt.rounds.broadcast import Broadcast
-from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.keeper import Keeper
+from consensus_opt.rounds.context import RoundContext
 from consensus_opt.transports.tensors import can_be_averaged, in_memory_order, overwrite
+from consensus_opt.worker.broadcast import Broadcast
 from consensus_opt.worker.engine import Engine
+from consensus_opt.worker.worker import Worker
 
 _LEFT_APART = (
     "an earlier ConsensusOptimizer has left the workers apart, and a new one would keep only "
@@ -33,32 +33,27 @@ class Start:
 
     def run(self, earlier_rounds: str) -> None:
         """Compare the ranks, and give them rank 0's values; collective."""
-        keeper: Keeper = self._optimizer.workers.keeper
-        untrained = _untrained(keeper.context.engine, self._optimizer.models)
+        worker: Worker = self._optimizer.workers.own
+        untrained = _untrained(worker.context.engine, self._optimizer.models)
         if earlier_rounds == "prefix":  # the script has believed in one model
-            keeper.checks.start([])
+            worker.checks.start([])
             self._optimizer.mean_model.synchronize("average")
-        is_ambiguous = earlier_rounds == "script" and keeper.broadcast is Broadcast.DEFAULT
-        values = keeper.start_values(untrained) if keeper.broadcast else []
-        keeper.checks.start(values, refusal=_LEFT_APART if is_ambiguous else "")
-        keeper.start_local([*keeper.context.engine.start_values(), *untrained])
-        keeper.expect_ddp()
+        is_ambiguous = earlier_rounds == "script" and worker.broadcast is Broadcast.DEFAULT
+        worker.start(untrained, refusal=_LEFT_APART if is_ambiguous else "")
 
     def add_models(self, models: Sequence[nn.Module]) -> None:
         """Broadcast new modules from rank 0, unless training has begun."""
-        keeper: Keeper = self._optimizer.workers.keeper
-        context = keeper.context
+        worker: Worker = self._optimizer.workers.own
+        context = worker.context
         context.inventory.listen()
-        if (watch := keeper.route.watch) is not None:
+        if (watch := worker.route.watch) is not None:
             watch.add(nn.ModuleList(models))
         has_peers = context.transport.size * context.ranks_per_node > 1
-        if self._is_over or not (keeper.broadcast and has_peers):
+        if self._is_over or not (worker.broadcast and has_peers):
             return
         tensors = _untrained(context.engine, models)
         before = [(t, in_memory_order(t).to("cpu", copy=True), checksum(t)) for t in tensors]
-        keeper.checks.start(tensors, if_resumed=False)
-        if keeper.state.clock == 0:
-            keeper.start_local(tensors)
+        worker.add_untrained(tensors)
         for tensor, own, old in before:
             if (now := checksum(tensor)) != old:
                 self._overwritten.append((tensor, own, now))
@@ -82,7 +77,7 @@ def _untrained(engine: Engine, models: Sequence[nn.Module]) -> list[Tensor]:
     return [t for t in found if id(t) not in held and can_be_averaged(t)]
 
 
-def warn_of_lost_state(context: Context, worker: int | None) -> None:
+def warn_of_lost_state(context: RoundContext, worker: int | None) -> None:
     """Warn where an optimizer was loaded before it was wrapped, and so lacks some state.
 
     Error feedback belongs to one worker. If all have loaded the state of the same ``worker``, as

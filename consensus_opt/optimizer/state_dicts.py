@@ -1,4 +1,4 @@
-"""How the state of rounds is stored in the state dict of an optimizer."""
+"""How the method's state is stored in the state dict of an optimizer."""
 
 import json
 from collections import OrderedDict
@@ -10,8 +10,10 @@ from torch import Tensor
 from torch.utils._pytree import register_pytree_node, tree_map_only
 
 from consensus_opt.migrations.state_dicts import completed
-from consensus_opt.rounds.keeper import Keeper
-from consensus_opt.rounds.state_dict.format import warn_of_loss, without_checksums, without_tensors
+from consensus_opt.rounds.rounds import Rounds
+from consensus_opt.rounds.saved_state import without_checksums
+from consensus_opt.worker.saved_state import warn_of_loss, without_tensors
+from consensus_opt.worker.worker import Worker
 
 KEY = "consensus"
 """Where the wrapper's own state lies in ``state_dict()``, and in its first parameter group."""
@@ -19,7 +21,7 @@ _CARRIER = "compressed by"
 
 
 class Entry(dict[str, Any]):
-    """The state of rounds, with ``items()`` whose keys and shapes do not depend on the moment.
+    """The method's state, with ``items()`` whose keys and shapes do not depend on the moment.
 
     ``torch.distributed.checkpoint`` loads what ``items()`` shows, and fails if a key was not saved.
     So it shows only keys that every release always saves, and one of them carries the whole state
@@ -60,41 +62,41 @@ def _rebuilt(values: Iterable[Any], context: Any) -> Entry:
 register_pytree_node(Entry, lambda e: (list(e.values()), (list(e), dict(vars(e)))), _rebuilt)
 
 
-def unpacked(own: dict[str, Any], carried: dict[str, Any] | None, keeper: Keeper) -> dict[str, Any]:
-    """Return the state of rounds, also if ``torch.distributed.checkpoint`` has loaded it."""
+def unpacked(own: dict[str, Any], carried: dict[str, Any] | None, worker: Worker) -> dict[str, Any]:
+    """Return the method's state, also if ``torch.distributed.checkpoint`` has loaded it."""
     value = own["history"][_CARRIER]
     if not isinstance(value, str):  # tensors of another shard would corrupt this one
-        return dict(value[0] if value[1] == _shard(keeper) else without_tensors(value[0]))
+        return dict(value[0] if value[1] == _shard(worker) else without_tensors(value[0]))
     if isinstance(own, Entry) and own.unloaded and value is not own.unloaded:  # an earlier folder
-        if keeper.state.compressors and not own.tensors:
+        if isinstance(worker, Rounds) and worker.state.compressors and not own.tensors:
             warn_of_loss("the error-feedback state", "convert this folder with dcp_to_torch_save")
         own = own.shown()
     return completed(own, carried)
 
 
-def _shard(keeper: Keeper) -> str:
-    return f"{keeper.context.shards.rank} of {keeper.context.shards.size}"
+def _shard(worker: Worker) -> str:
+    return f"{worker.context.shards.rank} of {worker.context.shards.size}"
 
 
-def with_rounds(inner: dict[str, Any], keeper: Keeper) -> dict[str, Any]:
-    """Return the inner optimizer's state dict with the state of rounds, and no NumPy numbers."""
-    own = Entry(keeper.save())
-    own.shard = _shard(keeper)
+def with_own_state(inner: dict[str, Any], worker: Worker) -> dict[str, Any]:
+    """Return the inner optimizer's state dict with the method's state, and no NumPy numbers."""
+    own = Entry(worker.save())
+    own.shard = _shard(worker)
     own.unloaded = own["history"][_CARRIER]
-    if not keeper.context.method.adds_differences:
+    if not worker.context.method.adds_differences:
         own.tensors = tuple(n for n in ("kept", "outer", "compressed") if own["history"][n])
     if not inner.get("param_groups"):
         return {**inner, KEY: own}
     groups = [{name: _plain(value) for name, value in g.items()} for g in inner["param_groups"]]
     carried = without_tensors(own)
-    if keeper.context.inventory.is_named:
-        carried["names"] = _names(keeper)
+    if worker.context.inventory.is_named:
+        carried["names"] = _names(worker)
     groups[0][KEY] = json.dumps(carried, default=float)
     return {**inner, "param_groups": groups, KEY: own}
 
 
 def without_entry(state: dict[str, Any]) -> dict[str, Any]:
-    """Return a state dict in which only the first group carries the state of rounds, as text.
+    """Return a state dict in which only the first group carries the method's state, as text.
 
     That is for a script under ``consensus-opt run``, which saves the workers' common model. The
     checksums of this worker's own would make a resume take it for a write, and broadcast it.
@@ -108,7 +110,7 @@ def without_entry(state: dict[str, Any]) -> dict[str, Any]:
 
 
 def take_carried(optimizer: Any) -> dict[str, Any] | None:
-    """Remove the state of rounds from the first group of a loaded optimizer, and return it."""
+    """Remove the method's state from the first group of a loaded optimizer, and return it."""
     text = optimizer.param_groups[0].pop(KEY, None) if optimizer.param_groups else None
     return json.loads(text) if text else None
 
@@ -121,11 +123,11 @@ def restore_indices(state: dict[str, Any]) -> None:
             held[index] = held.get(index, {}) | held.pop(str(index))
 
 
-def in_own_order(state: dict[str, Any], keeper: Keeper) -> dict[str, Any]:
+def in_own_order(state: dict[str, Any], worker: Worker) -> dict[str, Any]:
     """Reorder groups that were saved with the same names in another order: torch goes by order."""
     groups = state.get("param_groups") or [{}]
     before = json.loads(groups[0].get(KEY) or "{}").get("names", [])
-    now = _names(keeper)
+    now = _names(worker)
     if before == now or list(map(sorted, before)) != list(map(sorted, now)):
         return state
     ordered = [dict(group) for group in groups]
@@ -138,22 +140,22 @@ def in_own_order(state: dict[str, Any], keeper: Keeper) -> dict[str, Any]:
     return state | {"param_groups": ordered}
 
 
-def reassign(carried: dict[str, Any], keeper: Keeper) -> None:
+def reassign(carried: dict[str, Any], worker: Worker) -> None:
     """Give each parameter its own state, where a bare optimizer has loaded it in another order."""
     before = [*group for group in carried.get("names", [])]
-    now = [*group for group in _names(keeper)]
+    now = [*group for group in _names(worker)]
     if before != now and sorted(before) == sorted(now):
-        inner = keeper.context.engine.optimizer
+        inner = worker.context.engine.optimizer
         held = [p for group in inner.param_groups for p in group["params"]]
         saved = zip(before, held, strict=True)
         loaded = {name: inner.state.pop(p) for name, p in saved if p in inner.state}
         inner.state.update({p: loaded[n] for n, p in zip(now, held, strict=True) if n in loaded})
 
 
-def _names(keeper: Keeper) -> list[list[str]]:
+def _names(worker: Worker) -> list[list[str]]:
     """Return the names of each group's parameters."""
-    groups = keeper.context.engine.optimizer.param_groups
-    held = keeper.context.inventory.named((p for g in groups for p in g["params"]), private=True)
+    groups = worker.context.engine.optimizer.param_groups
+    held = worker.context.inventory.named((p for g in groups for p in g["params"]), private=True)
     names = {id(p): name for name, p in held.items()}
     return [[names[id(p)] for p in group["params"]] for group in groups]
 

@@ -14,8 +14,10 @@ import torch
 from torch.optim.lr_scheduler import ChainedScheduler
 
 from consensus_opt.errors import integer, positive
-from consensus_opt.rounds.keeper import Keeper
+from consensus_opt.optimizer.views import Workers
+from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
+from consensus_opt.worker.worker import Worker
 
 _NO_SKIP_SHARE = 0.9
 """A worker with time for this share of the steps skips none: identical nodes vary that much."""
@@ -37,13 +39,13 @@ def steps(
                 f"steps() was given a {type(each).__name__}, and takes objects with state_dict() "
                 "and load_state_dict(); write optimizer.steps(total_steps, scheduler, scaler)"
             )
-    keeper: Keeper = optimizer._keeper
-    clocks = keeper.workers.loop(optimizer, stop, stateful)
+    worker: Worker = optimizer._worker
+    clocks = worker.collectives.loop(optimizer, stop, stateful)
     if by_time is not False:
         example = "by_time=True, or seconds"
         seconds = None if by_time is True else positive(by_time, "by_time", example)
-        timing = keeper.context.method.timing
-        if keeper.context.method.round_trip > 1:
+        timing = worker.context.method.timing
+        if worker.context.method.round_trip > 1:
             raise ValueError(
                 "by_time lets slow workers skip steps between rounds, and with round_trip a round "
                 "is in flight in every step; write local_sgd(period=16), or leave by_time out"
@@ -71,8 +73,7 @@ class _ByTime:
     def __init__(
         self, optimizer: Any, stateful: Sequence[Any], seconds: float | None, stop: int, every: int
     ) -> None:
-        self._optimizer = optimizer
-        self._keeper: Keeper = optimizer._keeper
+        self._workers: Workers = optimizer.workers
         self._seconds = seconds
         self._stop = stop
         self._every = every
@@ -84,45 +85,49 @@ class _ByTime:
 
     def loop(self, clocks: Iterator[int]) -> Iterator[int]:
         """Yield the steps that this worker takes."""
-        timer = self._keeper.context.timer
+        timer = self._workers.context.timer
+        planned_for = self._workers.rounds
         timer.given = 0.0
         try:
             for clock in clocks:
-                has_new_method = self._optimizer._keeper is not self._keeper
-                if clock >= self._end or has_new_method:
-                    self._keeper = self._optimizer._keeper
-                    self._plan(clock)
+                rounds = self._workers.rounds
+                if rounds is None:  # the job has changed to identical workers, which skip no step
+                    yield clock
+                    continue
+                if clock >= self._end or rounds is not planned_for:
+                    planned_for = rounds
+                    self._plan(rounds, clock)
                 if clock in self._skipped:
                     self._skip()
                 else:
-                    yield from self._timed_step(clock)
+                    yield from self._timed_step(rounds, clock)
                     timer.given = median(self._durations or [0.0])
         finally:
             timer.given = None
 
-    def _timed_step(self, clock: int) -> Iterator[int]:
-        before = self._keeper.state
+    def _timed_step(self, rounds: Rounds, clock: int) -> Iterator[int]:
+        before = rounds.state
         begun = time.perf_counter()
         epochs = {each: _epoch(each) for each in self._schedulers}
         yield clock
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             torch.cuda.current_stream().synchronize()
-        after = self._keeper.state
+        after = rounds.state
         if (before.rounds, before.period.last_round) == (after.rounds, after.period.last_round):
             self._durations.append(time.perf_counter() - begun)
         for each, epoch in epochs.items() if after.clock > clock else ():
             self._schedulers[each] += 1 if _epoch(each) > epoch else -1
 
     def _skip(self) -> None:
-        self._keeper.skip_step()
+        self._workers.own.advance_clock()
         for scheduler, balance in self._schedulers.items():
             if balance > 0:
                 scheduler.step()
 
-    def _plan(self, clock: int) -> None:
+    def _plan(self, rounds: Rounds, clock: int) -> None:
         """Choose the steps to skip before the next round, spread evenly over the skippable ones."""
-        context = self._keeper.context
-        period = self._keeper.state.period
+        context = rounds.context
+        period = rounds.state.period
         method = context.method
         every = self._every
         due = method.timing.next_round(period.last_round, period.agreed_lr, context.total_steps)
@@ -135,7 +140,7 @@ class _ByTime:
 
     def _share(self, steps: int) -> float:
         """Return the share of a period's steps that fits; the same on all ranks of a worker."""
-        context = self._keeper.context
+        context = self._workers.context
         step_times = context.timer.of_workers
         share = 1.0
         if steps > 0 and (own := step_times.get(context.transport.rank)):

@@ -8,13 +8,15 @@ from weakref import WeakMethod
 
 from torch import nn
 
+from consensus_opt.gradient_sync.worker import IdenticalWorker
 from consensus_opt.optimizer import state_dicts
-from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.keeper import Keeper
-from consensus_opt.rounds.monitoring.monitor import Monitor
-from consensus_opt.rounds.state import State
+from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.buckets import Buckets
+from consensus_opt.worker.context import Context
 from consensus_opt.worker.handshake import Agreement, Call
+from consensus_opt.worker.monitor import Monitor
+from consensus_opt.worker.state import State
+from consensus_opt.worker.worker import Worker
 
 
 class Models(list[nn.Module]):
@@ -53,74 +55,102 @@ class Workers:
     """What adapters and the prefix need of an optimizer, whichever method it has at the time.
 
     Attributes:
-        keeper: Takes the steps of the present method; a change of the method replaces it.
+        own: This process's worker. A change of the method replaces it.
         own_weights: Returns a block in which the model holds this worker's own weights. It does so
             all the time, except under ``consensus-opt run``.
         after_loading: Call it on all ranks after each worker has loaded its own weights.
     """
 
-    def __init__(self, keeper: Keeper) -> None:
-        self.keeper = keeper
+    def __init__(self, own: Worker) -> None:
+        self.own = own
         self.own_weights: Callable[[], AbstractContextManager[Any]] = nullcontext
         self.after_loading: Callable[[], None] = lambda: None
 
     @property
     def context(self) -> Context:
-        return self.keeper.context
+        return self.own.context
 
     @property
     def state(self) -> State:
-        return self.keeper.state
+        return self.own.state
 
     @property
     def monitor(self) -> Monitor:
-        return self.keeper.monitor
+        return self.own.monitor
 
     @property
     def engine(self) -> Any:
         """The ``Engine``, which each adapter knows as its own subclass."""
-        return self.keeper.context.engine
+        return self.own.context.engine
 
     @property
     def shards(self) -> Any:
         """The transport to the other shards of this replica, as the adapter has made it."""
-        return self.keeper.context.shards
+        return self.own.context.shards
+
+    @property
+    def rounds(self) -> Rounds | None:
+        """This process's worker, if the method takes local steps."""
+        return self.own if isinstance(self.own, Rounds) else None
+
+    @property
+    def identical(self) -> IdenticalWorker | None:
+        """This process's worker, if the method averages gradients."""
+        return self.own if isinstance(self.own, IdenticalWorker) else None
 
     @property
     def has_rounds(self) -> bool:
-        return self.keeper.has_local_steps and self.context.has_peers
+        """Whether the method takes local steps, and there are other workers to differ from."""
+        return self.rounds is not None and self.context.has_peers
+
+    @property
+    def are_apart(self) -> bool:
+        """Whether the workers should be identical, and still hold the models of another method."""
+        return self.identical is not None and not self.own.are_identical
 
     @property
     def is_left_out(self) -> bool:
-        return self.keeper.workers.is_left_out
+        return self.own.collectives.is_left_out
 
     def atomically[Result](self, call: Callable[[], Result]) -> Result:
         """Run collective calls that an elastic job repeats as a whole if a worker dies in them."""
-        return self.keeper.workers.atomically(call)
+        return self.own.collectives.atomically(call)
 
     def save_to(self, path: Path, write: Callable[[Path], object]) -> Path:
         """Run ``write(path)`` in that way, without replacing files of an elastic job's members."""
-        return self.keeper.workers.save_to(path, write)
+        return self.own.collectives.save_to(path, write)
 
     def handshake(self, call: Call, extra: Mapping[str, object] | None = None) -> Agreement:
         """Raise ``RankMismatchError`` on all ranks unless all are in this call; collective.
 
         ``extra`` describes what else has to be identical.
         """
-        self.keeper.drain()
+        self.own.drain()
         with self.context.guard.hold():
-            return self.keeper.checks.before_call(call, extra)
+            return self.own.checks.before_call(call, extra)
 
     def skip_to(self, clock: int) -> None:
         """Move the clock on to a step that training has reached without this optimizer."""
-        self.keeper.drop_flight()
-        self.keeper.assign(clock=clock)
-        self.keeper.begin_period(clock)
+        self.own.assign(clock=clock)
+        if self.rounds is not None:
+            self.rounds.drop_pending()
+            self.rounds.begin_period(clock)
+
+    def apply_delayed_round(self) -> None:
+        """Apply a round of an earlier step that is still in flight; collective."""
+        if self.rounds is not None and self.context.method.delay:
+            self.rounds.begin_call()
+            self.rounds.apply_pending()
+
+    def expect_averaged_gradients(self) -> None:
+        """Take note that all workers have the same gradients in the next step, and rightly so."""
+        if self.rounds is not None:
+            self.rounds.expect_averaged_gradients()
 
     def with_state(self, inner: dict[str, Any]) -> dict[str, Any]:
         """Return a state dict of the inner optimizer, with the method's state added."""
-        return state_dicts.with_rounds(inner, self.keeper)
+        return state_dicts.with_own_state(inner, self.own)
 
     def parameters(self) -> Buckets:
-        """Return the parameters of the next round."""
+        """Return the parameters that the workers train together."""
         return self.context.participants(self.state.moved).x

@@ -48,7 +48,7 @@ class HiddenOptimizer(ConsensusOptimizer):
         options.setdefault("broadcast", False)
         super().__init__(optimizer, method, **options)
         self._load(carried)
-        self.workers.keeper.expect_averaged_gradients()
+        self.workers.expect_averaged_gradients()
         if self._saves_clock:
             for each in {optimizer, *_sharing_groups(optimizer)}:
                 each.register_state_dict_post_hook(self._add_clock)

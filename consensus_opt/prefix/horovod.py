@@ -15,7 +15,7 @@ from typing import Any
 from consensus_opt.backends import launcher
 from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.gradients.coordinator import Call, is_unguarded
-from consensus_opt.backends.horovod_guards import Handles, guarded, needs_guard
+from consensus_opt.backends.horovod.guards import Handles, guarded, needs_guard
 from consensus_opt.backends.lifelines import patience
 from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.errors import PeerError
@@ -29,14 +29,14 @@ from consensus_opt.prefix.job import LACKS_COMMAND, PrefixedJob
 from consensus_opt.prefix.local_steps.supervisor import SUPERVISORS, own_weights
 from consensus_opt.prefix.models import find_model
 from consensus_opt.prefix.notices import place, say, say_on_rank_0
-from consensus_opt.rounds.state_dict.format import METHOD
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
 from consensus_opt.worker.engine import Engine
-lazy from consensus_opt.backends import horovod as backend
-lazy from consensus_opt.backends.horovod_gloo import connect
-lazy from consensus_opt.backends.horovod_tensors import without_equal
-lazy from consensus_opt.integrations import horovod as hvd
-lazy from consensus_opt.integrations.horovod.options import rules_of
+from consensus_opt.worker.saved_state import METHOD
+lazy from consensus_opt.backends.horovod import transport as backend
+lazy from consensus_opt.backends.horovod.gloo import connect
+lazy from consensus_opt.backends.horovod.tensors import without_equal
+lazy from consensus_opt.engines import horovod as hvd
+lazy from consensus_opt.engines.horovod.options import rules_of
 
 _REPLACED = ("broadcast_parameters", "join", "shutdown")
 """The functions of which the adapter has its own versions."""
@@ -275,7 +275,7 @@ def _scripts_state(optimizer: Any, state: dict[str, Any]) -> Any:
 
     So does a job that has changed its method, which that text names.
     """
-    if not optimizer.workers.keeper.needs_own_state:
+    if not optimizer.workers.own.needs_own_state:
         return optimizer.inner.state_dict()
     return without_entry(state)
 

@@ -19,7 +19,6 @@ from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.backends.stores import machine
 from consensus_opt.errors import PeerError
 from consensus_opt.gradient_sync.hook import compare_options
-from consensus_opt.integrations.from_json.sinks import open_sinks
 from consensus_opt.methods import Method
 from consensus_opt.methods.recipes import quantized_gradients
 from consensus_opt.optimizer import ConsensusOptimizer
@@ -41,6 +40,7 @@ from consensus_opt.prefix.watchdog.collectives import ScriptCollectives
 from consensus_opt.prefix.watchdog.thread import Watchdog
 from consensus_opt.transports.link import small_probe
 from consensus_opt.worker.log import run_log
+from consensus_opt.worker.log.sinks import open_sinks
 from consensus_opt.worker.log.telemetry import Sink
 
 LACKS_COMMAND = (

@@ -149,8 +149,8 @@ class Training:
         if self.total_steps is not None:  # a rank in hvd.join() answers rounds before any step
             optimizer.total_steps = self.total_steps
         monitor = optimizer.workers.monitor
-        monitor.saves.stop()
-        monitor.excuses_next_step = True  # the library may have averaged its gradients
+        if (rounds := optimizer.workers.rounds) is not None:
+            rounds.round_monitor.excuses_next_step = True  # the library may have averaged it
         if not (self.is_edited and optimizer.method.topology is not None):
             monitor.log.saved_model = progress.saved_model
             monitor.log.missing_mean = progress.final_warning
@@ -248,7 +248,7 @@ class Training:
             each.of_others = 0 if each is progress else max(each.of_others, progress.clock)
         interval = step - progress.training_step
         progress.training_step = step
-        progress.needs_average = not optimizer.workers.keeper.are_identical
+        progress.needs_average = not optimizer.workers.own.are_identical
         progress.method = optimizer.method if optimizer.workers.has_rounds else None
         last_step = progress.last_step
         if last_step is None or not optimizer.workers.has_rounds:
@@ -266,7 +266,7 @@ class Training:
 def _average(optimizer: ConsensusOptimizer, kept: KeptWorkers | None) -> None:
     """Set all workers to their mean; collective."""
     workers = optimizer.workers
-    workers.keeper.drain()
+    workers.own.drain()
     if kept is not None:
         with workers.own_weights():
             kept.save(optimizer)

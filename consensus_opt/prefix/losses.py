@@ -49,5 +49,6 @@ class ScriptLosses:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_step(self, optimizer: Any, *_: Any) -> None:
-        optimizer.workers.monitor.losses.add(self._latest)
+        if optimizer.workers.rounds is not None:
+            optimizer.workers.rounds.round_monitor.losses.add(self._latest)
         self._latest = None

@@ -9,8 +9,8 @@ from consensus_opt.advice import DIVERGING_RANKS
 from consensus_opt.backends import launcher, threads
 from consensus_opt.errors import TIMEOUT
 from consensus_opt.log import LOG, write
-from consensus_opt.rounds.guard import Guard
 from consensus_opt.transports import Transport
+from consensus_opt.worker.guard import Guard
 from consensus_opt.worker.log.run_log import RunLog
 
 NOTICE_SECONDS = 60

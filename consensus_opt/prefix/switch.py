@@ -26,7 +26,7 @@ from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.models import find_model
 from consensus_opt.prefix.options import Options
 from consensus_opt.prefix.streaming import in_place_of_streaming
-from consensus_opt.rounds.broadcast import Broadcast
+from consensus_opt.worker.broadcast import Broadcast
 from consensus_opt.worker.engine import Engine
 lazy from consensus_opt.prefix.deepspeed import engines
 

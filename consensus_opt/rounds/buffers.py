@@ -1,15 +1,13 @@
 """Buffers of the model's size: a method's state for each parameter, and scratch space."""
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from consensus_opt.transports.buckets import Buckets
-
-type Values = dict[int, Any]
-"""Per-parameter values, by the ``id`` of the parameter."""
+from consensus_opt.worker.keys import Values
 
 
 class Flat(NamedTuple):

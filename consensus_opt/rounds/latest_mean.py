@@ -25,12 +25,10 @@ class LatestMean:
     """Keeps the mean that a round computes anyway. It is not saved, because no step depends on it.
 
     Attributes:
-        is_wanted: Whether rounds keep it.
         unread: The mean of the latest round, until it is taken.
     """
 
     def __init__(self) -> None:
-        self.is_wanted = False
         self.reset()
 
     def reset(self) -> None:
@@ -39,8 +37,8 @@ class LatestMean:
         self._store = BufferStore()
 
     def buffer_for(self, method: Method, x: Buckets) -> Buckets | None:
-        """Return where a round has to write the mean of these parameters, if it has to."""
-        return self._store.get("mean", x) if self.is_wanted and computes_mean(method) else None
+        """Return where a round has to write the mean of these parameters, if it computes one."""
+        return self._store.get("mean", x) if computes_mean(method) else None
 
     def take(self) -> Mean | None:
         """Return the mean if a round has ended since the last call; the next overwrites it."""

@@ -6,23 +6,24 @@ next collective call. Otherwise new weights are a write like any other. The inne
 what was loaded, as under DistributedDataParallel.
 """
 
+from dataclasses import replace
 from typing import NamedTuple
 
-from consensus_opt.rounds.agreement.agree import Checks, Deferred
-from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.checks import Deferred, RoundChecks
+from consensus_opt.rounds.context import RoundContext
 from consensus_opt.rounds.extensions import control_variates
-from consensus_opt.rounds.flight import Flight
-from consensus_opt.rounds.state import State
-from consensus_opt.rounds.state_dict.format import warn_of_loss
+from consensus_opt.rounds.pending_round import PendingRound
+from consensus_opt.rounds.state import RoundState
 from consensus_opt.transports.call_counter import call_counter
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
+from consensus_opt.worker.saved_state import warn_of_loss
 
 
 class Replaced(NamedTuple):
     """What a load or a reset has replaced, and the other ranks of the node may still have."""
 
-    state: State
-    flight: Flight | None
+    state: RoundState
+    pending: PendingRound | None
     has_stepped: bool
     deferred: Deferred | None
     has_agreed: bool
@@ -33,15 +34,15 @@ class Replaced(NamedTuple):
 class LoneLoads:
     """Keeps what was replaced until the next collective call, which shows whether that counts."""
 
-    def __init__(self, checks: Checks) -> None:
+    def __init__(self, checks: RoundChecks) -> None:
         self._checks = checks
         self._replaced: Replaced | None = None
 
-    def open_counter(self, context: Context, state: State) -> None:
+    def open_counter(self, context: RoundContext, state: RoundState) -> None:
         """This follows a check at the start, whose clock ranks that have not loaded adopt."""
         if (replaced := self._replaced) is not None:
             adopted = {name: getattr(state, name) for name in ("clock", "exchanges", "period")}
-            self._replaced = replaced._replace(state=replaced.state._replace(**adopted))
+            self._replaced = replaced._replace(state=replace(replaced.state, **adopted))
         if self._checks.counter is None and context.ranks_per_node > 1 and not context.is_elastic:
             self._checks.counter = call_counter(context.transport.levels()[0])
 
@@ -50,13 +51,17 @@ class LoneLoads:
         self._replaced = None
 
     def keep(
-        self, context: Context, state: State, flight: Flight | None, has_stepped: bool
+        self,
+        context: RoundContext,
+        state: RoundState,
+        pending: PendingRound | None,
+        has_stepped: bool,
     ) -> None:
         """Remember what a load or a reset is about to replace."""
         if self._checks.counter is not None and self._replaced is None:
             self._replaced = Replaced(
                 state,
-                flight,
+                pending,
                 has_stepped,
                 self._checks.deferred,
                 self._checks.has_agreed,
@@ -64,7 +69,7 @@ class LoneLoads:
                 control_variates.of(context.engine.state),
             )
 
-    def enter_call(self, context: Context, state: State) -> Replaced | None:
+    def enter_call(self, context: RoundContext, state: RoundState) -> Replaced | None:
         """Count a collective call; return what has to come back, if this rank has loaded alone."""
         replaced = self._replaced
         self._replaced = None
@@ -75,7 +80,7 @@ class LoneLoads:
             return None
         return None if counter.do_all_ask() and _has_turn_of_node(context, state) else replaced
 
-    def take_back(self, context: Context, replaced: Replaced, loaded_clock: int) -> None:
+    def take_back(self, context: RoundContext, replaced: Replaced, loaded_clock: int) -> None:
         """Restore all but the first three fields, which belong to ``Rounds``, and warn."""
         self._checks.deferred = replaced.deferred
         self._checks.has_agreed = replaced.has_agreed
@@ -90,7 +95,7 @@ class LoneLoads:
             )
 
 
-def _has_turn_of_node(context: Context, state: State) -> bool:
+def _has_turn_of_node(context: RoundContext, state: RoundState) -> bool:
     """Tell whether all ranks of this node have loaded one step, or have reset; collective."""
     context.transport.wait_for_round()
     rows = gather_numbers(context.transport.levels()[0], state.turn)

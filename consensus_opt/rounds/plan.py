@@ -21,8 +21,8 @@ from consensus_opt.compression.parameters.plain import Part
 from consensus_opt.methods.averaging import Leader, Weighted
 from consensus_opt.methods.consensus_distance import Sketch, of_squares
 from consensus_opt.methods.control import Forecast, Outcome
-from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.state import Changes, State
+from consensus_opt.rounds.context import RoundContext
+from consensus_opt.rounds.state import Changes, RoundState
 from consensus_opt.rounds.streaming import parts
 from consensus_opt.rounds.streaming.meter import Measured
 from consensus_opt.topology.mixing_matrix import Matrix, MixingMatrix
@@ -84,24 +84,24 @@ class Plan(NamedTuple):
         return self.matrices[0] if self.matrices else None
 
 
-def is_due(context: Context, state: State) -> bool:
+def is_due(context: RoundContext, state: RoundState) -> bool:
     """Tell whether a round comes with the next step."""
     return state.clock + 1 >= _next_round(context, state) and context.has_peers
 
 
-def steps_without_round(context: Context, state: State) -> int:
+def steps_without_round(context: RoundContext, state: RoundState) -> int:
     """Return how many steps follow that send nothing; an overlapped round starts a step early."""
     steps = _next_round(context, state) - state.clock - 1
     return steps - 1 if context.method.overlap else steps
 
 
-def _next_round(context: Context, state: State) -> int:
+def _next_round(context: RoundContext, state: RoundState) -> int:
     timing = context.method.timing
     period = state.period.at(context.engine.lr()) if timing.uses_lr else state.period
     return timing.next_round(period.last_round, period.agreed_lr, context.total_steps)
 
 
-def plan(context: Context, state: State, x: Buckets, part: Part) -> Plan:
+def plan(context: RoundContext, state: RoundState, x: Buckets, part: Part) -> Plan:
     """Plan the round that starts from ``state``, after ``begin_period`` was called for it."""
     lr = state.period.agreed_lr
     changes: Changes = {"peak_lr": max(lr, state.peak_lr), "has_averaged": True}
@@ -119,7 +119,7 @@ def plan(context: Context, state: State, x: Buckets, part: Part) -> Plan:
 
 
 def _compressors(
-    context: Context, state: State, x: Buckets, part: Part, changes: Changes
+    context: RoundContext, state: RoundState, x: Buckets, part: Part, changes: Changes
 ) -> Sequence[AnyCompressor]:
     """Return the compressors of a part; error feedback is reset if the parameters change."""
     make = partial(compressor, context.method.compress, context.method.adds_differences)
@@ -137,7 +137,7 @@ def _compressors(
     return found[start : start + buckets[part.number]]
 
 
-def _decide(context: Context, state: State, x: Buckets, planned: Plan) -> Plan:
+def _decide(context: RoundContext, state: RoundState, x: Buckets, planned: Plan) -> Plan:
     """Ask the method's force, control and average; add their new state to the plan's changes."""
     method = context.method
     changes = planned.changes
@@ -156,7 +156,9 @@ def _decide(context: Context, state: State, x: Buckets, planned: Plan) -> Plan:
     return planned._replace(outcome=outcome, matrices=matrices, weight=weight, spread=spread)
 
 
-def _strengths(context: Context, state: State, lr: float, peak: float) -> tuple[float, float]:
+def _strengths(
+    context: RoundContext, state: RoundState, lr: float, peak: float
+) -> tuple[float, float]:
     """Return alpha and lambda."""
     force = context.method.force
     at = state.clock, context.total_steps, lr, peak
@@ -168,7 +170,9 @@ def _strengths(context: Context, state: State, lr: float, peak: float) -> tuple[
     return pull, pull * force.radius.at(*at) * state.drift.largest
 
 
-def _pop_accumulator(context: Context, state: State, what: str, changes: Changes) -> Tensor:
+def _pop_accumulator(
+    context: RoundContext, state: RoundState, what: str, changes: Changes
+) -> Tensor:
     """Return the accumulated "gradients" or "loss" with its step count, and reset both."""
     taken: Tensor = getattr(state, what).clone()
     changes[what] = torch.zeros_like(taken)
@@ -178,7 +182,7 @@ def _pop_accumulator(context: Context, state: State, what: str, changes: Changes
 
 
 def _forecast(
-    context: Context, state: State, x: Buckets, changes: Changes, meter: Sketch
+    context: RoundContext, state: RoundState, x: Buckets, changes: Changes, meter: Sketch
 ) -> Forecast:
     """Estimate the consensus distance now, and after 1, 2, ... exchanges."""
     method = context.method
@@ -190,7 +194,7 @@ def _forecast(
     return (of_squares(each, extra) for each in method.average.forecast(rows, state.exchanges))
 
 
-def _weights(context: Context, state: State, changes: Changes) -> Matrix:
+def _weights(context: RoundContext, state: RoundState, changes: Changes) -> Matrix:
     """Return the weight of each worker in x_C."""
     transport = context.transport
     average = cast(Weighted, context.method.average)
@@ -212,7 +216,7 @@ def _weights(context: Context, state: State, changes: Changes) -> Matrix:
 
 
 def _spread(
-    context: Context,
+    context: RoundContext,
     x: Buckets,
     matrices: Sequence[MixingMatrix] | None,
     weights: Matrix | None,
@@ -236,7 +240,7 @@ def _spread(
     return Spread(squared, pushes, rows, after)
 
 
-def sketches(context: Context, x: Buckets) -> tuple[Matrix, float]:
+def sketches(context: RoundContext, x: Buckets) -> tuple[Matrix, float]:
     """Return a sketch of each worker, with the same signs in all rounds; a collective call.
 
     Also return the largest squared distance that rounding error can explain: the mean over the

@@ -1,8 +1,8 @@
 """``Rounds`` counts steps, launches a round when one is due, and applies its result.
 
 A step is ``before_update``, the inner optimizer's update, and ``after_update``. One of them comes
-to ``_round``: the ranks compare their headers (``agreement/``), ``plan`` decides what to send, a
-``Flight`` hands it to the transport, and its ``WriteBack`` moves the parameters.
+to ``_round``: the ranks compare their headers (``checks.py``), ``plan`` decides what to send, a
+``PendingRound`` hands it to the transport, and its ``WriteBack`` moves the parameters.
 
 ``self.state`` is the current state. ``at`` is a copy with the clock of one round: one step ahead
 with ``overlap``, and behind when a resumed run relaunches a round.
@@ -15,8 +15,10 @@ step, so it stays in flight, except that ``synchronize()`` discards it. ``set_me
 applies either kind.
 """
 
+import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 from typing import Any
 from warnings import warn
@@ -30,18 +32,19 @@ from consensus_opt.backends.route import Route
 from consensus_opt.compression.parameters import check_transport, model_compressor
 from consensus_opt.methods import Method
 from consensus_opt.methods.steering_state import SteeringState
+from consensus_opt.migrations.state_dicts import Saved
 from consensus_opt.rounds import statistics
-from consensus_opt.rounds.agreement.agree import Deferred, Start
 from consensus_opt.rounds.buffers import BufferStore
-from consensus_opt.rounds.extensions import extensions_of
-from consensus_opt.rounds.extensions.extension import Step
-from consensus_opt.rounds.flight import Flight
-from consensus_opt.rounds.keeper import Keeper
+from consensus_opt.rounds.checks import Deferred, RoundChecks, Start
+from consensus_opt.rounds.collectives import RoundCollectives
+from consensus_opt.rounds.context import RoundContext
+from consensus_opt.rounds.extensions import control_variates, extensions_of
 from consensus_opt.rounds.lone_loads import LoneLoads
-from consensus_opt.rounds.monitoring import unaveraged
+from consensus_opt.rounds.monitoring.monitor import RoundMonitor
+from consensus_opt.rounds.pending_round import PendingRound
 from consensus_opt.rounds.plan import is_due, plan, steps_without_round
-from consensus_opt.rounds.state import NO_STEPS, State
-from consensus_opt.rounds.state_dict.format import from_dict, to_dict, warn_of_loss
+from consensus_opt.rounds.saved_state import from_dict, to_dict
+from consensus_opt.rounds.state import NO_STEPS, Period, RoundState
 from consensus_opt.rounds.streaming import feedback
 from consensus_opt.rounds.streaming.ahead import AgreedLayout
 from consensus_opt.rounds.streaming.parts import is_awaited, part_of, repeats
@@ -52,16 +55,31 @@ from consensus_opt.transports.tensors import without_autocast
 from consensus_opt.transports.transport import Transport
 from consensus_opt.worker.handshake import Call
 from consensus_opt.worker.parameters import Inventory
+from consensus_opt.worker.saved_state import warn_of_loss
+from consensus_opt.worker.step import Step
 from consensus_opt.worker.step_timer import Computation
+from consensus_opt.worker.worker import Worker
 
 
-class Rounds(Keeper):
-    """The local steps and the rounds of one worker."""
+class Rounds(Worker):
+    """A worker that takes local steps, and averages its parameters with the others in rounds.
+
+    Attributes:
+        round_monitor: Makes the record of each round, and warns of what the rounds show.
+    """
+
+    context: RoundContext
+    state: RoundState
+    checks: RoundChecks
+    collectives: RoundCollectives
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
-        super().__init__(inventory, method)
+        super().__init__(RoundContext.alone(inventory, method), RoundState())
+        self.checks = RoundChecks(weakref.proxy(self))
+        self.collectives = RoundCollectives()
+        self.round_monitor = RoundMonitor(self.monitor)
         self._extensions = extensions_of(method)
-        self._flight: Flight | None = None
+        self._pending: PendingRound | None = None
         self._lone_loads = LoneLoads(self.checks)
         self._measurements = statistics.Measurements()
         self._scratch = BufferStore()
@@ -71,29 +89,33 @@ class Rounds(Keeper):
     # ------------------------------------------------------------------ a step
 
     def expect_averaged_gradients(self) -> None:
-        """Also hide that step from control, because its longer update would raise the target."""
-        super().expect_averaged_gradients()
+        """Take note that all workers have the same gradients in the next step, and rightly so.
+
+        Control does not see that step, because its longer update would raise the target.
+        """
+        self.context.diagnostics.gradients.skips_next = True
+        self.round_monitor.excuses_next_step = True
         self._measurements.hides_next_update = self.context.method.steering is not None
 
     @without_autocast()
     def before_update(self, step: Step) -> None:
         """Apply a background round that is due; with ``mix_first``, run this step's round."""
         method = self.context.method
-        self.workers.check(Call.STEP)
+        self.collectives.check(Call.STEP)
         self.begin_call()
         self.monitor.log.note_gradients(self.context.engine.parameters)
         self._start_once()
         for extension in self._extensions:
             extension.before_step(self.context, self.state, step)
-        if self._flight is None and self.state.launched is not None:
+        if self._pending is None and self.state.launched is not None:
             self._relaunch(self.state.launched)
         self._find_writes()
         if changes := self._measurements.begin_step(self.context, self.state, step.has_gradients):
             self.assign(**changes)
         if step.has_gradients:
-            self.monitor.sketch_gradients(self.context, self.route)
-        if self._is_flight_due():
-            self.apply_flight(before_step=True)
+            self.round_monitor.sketch_gradients(self.context, self.route)
+        if self._is_pending_due():
+            self.apply_pending(before_step=True)
         if method.mix_first:
             self._mark_moved()
             loss = self.state.loss
@@ -104,14 +126,14 @@ class Rounds(Keeper):
             extension.before_update(self.context, self.state, step)
         self._measurements.before_update(self.context, self.state)
 
-    def _is_flight_due(self) -> bool:
+    def _is_pending_due(self) -> bool:
         """Tell whether this step has to wait for the round in flight, or for its check."""
         method = self.context.method
         has_check = self.checks.deferred is not None
-        if self._flight is None or (has_check and method.round_trip == 1):
+        if self._pending is None or (has_check and method.round_trip == 1):
             return has_check
         further_steps = max(method.delay, method.round_trip - 1)
-        return self.state.clock + 1 >= self._flight.plan.clock + further_steps
+        return self.state.clock + 1 >= self._pending.plan.clock + further_steps
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     @without_autocast()
@@ -120,9 +142,9 @@ class Rounds(Keeper):
         context = self.context
         for extension in self._extensions:
             self.assign(**extension.after_update(context, self.state, step) or {})
-        self.monitor.after_update(context, self.state)
+        self.round_monitor.after_update(context, self.state)
         if not step.has_gradients:
-            self.monitor.sketch_gradients(context, self.route)
+            self.round_monitor.sketch_gradients(context, self.route)
         if changes := self._measurements.after_update(context, self.state):
             self.assign(**changes)
         self._mark_moved()
@@ -135,6 +157,8 @@ class Rounds(Keeper):
             extension.after_step(self.context, self.state, step)
         self._note_values()
         self.route.after_step(partial(steps_without_round, self.context, self.state))
+        if self.context.timer.is_exposure_due:
+            self.expose()
 
     def _run_ahead(self) -> None:
         """Launch the next step's round; if control says so, wait for it and repeat it."""
@@ -144,14 +168,14 @@ class Rounds(Keeper):
             turn = self.state.exchanges
             self._run(self.state.clock + 1, in_background)
             if waits:
-                self.apply_flight()
+                self.apply_pending()
             if self.state.exchanges == turn or not repeats(self.context, self.state):
                 return
 
     def _count_step(self) -> None:
         context = self.context
         due = is_due(context, self.state)
-        self.skip_step()
+        self.advance_clock()
         if context.method.timing.uses_lr:
             self.assign(period=self.state.period.at(context.engine.lr()))
         if due:
@@ -165,7 +189,7 @@ class Rounds(Keeper):
         method = context.method
         method.control.validate(context.total_steps)
         self._has_stepped = True
-        self.monitor.start(context, self.state)
+        self.round_monitor.start(context, self.state)
         if context.diagnostics.watched is not None:
             context.diagnostics.watch(context.participants(self.state.moved).x.rows)
         context.latest_mean.reset()
@@ -179,7 +203,13 @@ class Rounds(Keeper):
 
     # ------------------------------------------------------------------ a round
 
-    def sends(self, at: State) -> list[list[Tensor]]:
+    def begin_period(self, clock: int, lr: float | None = None) -> None:
+        """Start a period at this step, with the agreed learning rate or else this rank's own."""
+        own = self.context.engine.lr()
+        self.assign(period=Period(clock, own if lr is None else lr, own))
+
+    def sends(self, at: RoundState) -> list[list[Tensor]]:
+        """Return what a round sends with each parameter."""
         return [*each.sends(self.context, at) for each in self._extensions]
 
     @contextmanager
@@ -189,43 +219,43 @@ class Rounds(Keeper):
             yield
 
     def _run(self, clock: int, background: bool, call: Call = Call.STEP) -> Call:
-        self.apply_flight()
+        self.apply_pending()
         self.context.timer.stop(clock)
         run = partial(self._round, clock, background, call)
-        return self.workers.run_round(run, clock, background)
+        return self.collectives.run_round(run, clock, background)
 
     def _round(self, clock: int, background: bool, call: Call) -> Call:
         """Run the round of step ``clock``: agree, plan, launch; in the foreground, apply too."""
         context = self.context
         waited = context.traffic()[1]
         with record_function("consensus_opt::round"), self._in_round():
-            at = self.state._replace(clock=clock)
+            at = replace(self.state, clock=clock)
             start = self.checks.before_round(call, at, context.engine.lr(), background)
             agreed, x, _, check = start
             if agreed.call is not Call.STEP or agreed.is_void:
                 return agreed.call
             self.begin_period(agreed.clock, agreed.lr)
-            at = self.state._replace(clock=agreed.clock, launched=None)
+            at = replace(self.state, clock=agreed.clock, launched=None)
             needs_snapshot = background and context.method.delay > 1
             snapshot = at.buffers.copy_of("snapshot", x) if needs_snapshot else None
-            flight = self._launch(at, start, background, snapshot)
-            if flight.plan.forgets_frozen:
+            pending = self._launch(at, start, background, snapshot)
+            if pending.plan.forgets_frozen:
                 self.assign(moved=frozenset())
             if not background:
                 with context.timer.waiting(x.device):
-                    self.workers.commit(flight.wait, background=False)
-                self._apply(flight)
-        self.monitor.waited = 0.0 if check else context.traffic()[1] - waited
+                    self.collectives.commit(pending.wait, background=False)
+                self._apply(pending)
+        self.round_monitor.waited = 0.0 if check else context.traffic()[1] - waited
         if not background:
-            self.monitor.report(self.context, self.state, flight)
-        elif context.method.overlap and not flight.plan.part.is_awaited:
+            self.round_monitor.report(self.context, self.state, pending)
+        elif context.method.overlap and not pending.plan.part.is_awaited:
             context.timer.start(clock, x.device)
             context.timer.plan_exposure(self.state.rounds)
         return Call.STEP
 
     def _launch(
-        self, at: State, start: Start, background: bool, snapshot: Buckets | None
-    ) -> Flight:
+        self, at: RoundState, start: Start, background: bool, snapshot: Buckets | None
+    ) -> PendingRound:
         """Plan the round that begins from ``at``, and send its first buckets."""
         context = self.context
         agreed, x, sends, check = start
@@ -236,85 +266,93 @@ class Rounds(Keeper):
         planned = plan(context, at, snapshot or x, check.part if check else part_of(context, at))
         for extension in self._extensions:
             extension.before_round(context, at)
-        at = at._replace(has_arrived=at.has_arrived and "compressors" not in planned.changes)
-        flight = Flight(context, at, planned, write_back)
-        flight.bytes_sent = context.traffic()[0] - sent  # the plan's sketches, a new reference
-        self._flight = flight if background else None
-        self.checks.deferred = None if check is None else Deferred(check, flight)
+        at = replace(at, has_arrived=at.has_arrived and "compressors" not in planned.changes)
+        pending = PendingRound(context, at, planned, write_back)
+        pending.bytes_sent = context.traffic()[0] - sent  # the plan's sketches, a new reference
+        self._pending = pending if background else None
+        self.checks.deferred = None if check is None else Deferred(check, pending)
         self.assign(**planned.changes, launched=at if background else None)
         if context.method.adds_differences:  # only these can be discarded, and so be sent ahead
             context.transport.agreed = AgreedLayout(context.method, x, self.state.compressors)
-        flight.launch(sends, check)
-        flight.note(agreed)
-        return flight
+        pending.launch(sends, check)
+        pending.note(agreed)
+        return pending
 
-    def _apply(self, flight: Flight, before_step: bool = False) -> None:
+    def _apply(self, pending: PendingRound, before_step: bool = False) -> None:
         """Learn from a committed round's headers, and write back its result."""
         context = self.context
         self._backups = []
-        self.state, flight.write_back.gate = feedback.observe(context, self.state, flight.plan)
-        with self.workers.applying(flight.context.transport), flight.applying():
+        self.state, pending.write_back.may_apply = feedback.observe(
+            context, self.state, pending.plan
+        )
+        with self.collectives.applying(pending.context.transport), pending.applying():
             for extension in self._extensions:
-                result = flight.write_back.x
-                self.assign(**extension.after_round(context, self.state, flight.plan, result))
+                result = pending.write_back.x
+                self.assign(**extension.after_round(context, self.state, pending.plan, result))
         context.refresh(before_step)
-        exchanges = self.state.exchanges + flight.plan.outcome.exchanges * flight.plan.part.size
+        exchanges = self.state.exchanges + pending.plan.outcome.exchanges * pending.plan.part.size
         is_repeated = repeats(context, self.state)
         self.assign(rounds=self.state.rounds + (not is_repeated), exchanges=exchanges)
-        parameters = flight.write_back.parameters
+        parameters = pending.write_back.parameters
         if context.diagnostics.watched is not None:
             context.diagnostics.watch(parameters.rows)
         if not (before_step and context.method.overlap) and not is_repeated:
-            context.timer.start(max(self.state.clock, flight.plan.clock), parameters.device)
+            context.timer.start(max(self.state.clock, pending.plan.clock), parameters.device)
 
     # ------------------------------------------------------------------ a round in flight
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def expose(self) -> None:
-        self.context.timer.note_exposure()
-        if self._flight is not None:
-            with self.context.timer.waiting(self._flight.write_back.x.device):
-                self._flight.wait_for_arrival()
+    def drain(self) -> None:
+        """Wait for the transport's messages in flight, and raise if their check has failed."""
+        self.collectives.commit(self.checks.wait, background=True)
 
-    def apply_flight(self, before_step: bool = False) -> None:
+    def expose(self) -> None:
+        """Keep the coming step from overlapping its messages, so that its waits can be timed."""
+        self.context.timer.note_exposure()
+        if self._pending is not None:
+            with self.context.timer.waiting(self._pending.write_back.x.device):
+                self._pending.wait_for_arrival()
+
+    def apply_pending(self, before_step: bool = False) -> None:
+        """Apply the round in flight now, if there is one; collective."""
         timer = self.context.timer
-        if self._flight and self.context.method.overlap:
+        if self._pending and self.context.method.overlap:
             timer.stop(self.state.clock + 1)
-        with timer.waiting(self._flight.write_back.x.device) if self._flight else nullcontext():
+        with timer.waiting(self._pending.write_back.x.device) if self._pending else nullcontext():
             self.drain()
-        if (flight := self._flight) is None:
+        if (pending := self._pending) is None:
             return
-        self._flight = None
+        self._pending = None
         self.assign(launched=None)
         with self._in_round():
-            flight.wait()
-            self._apply(flight, before_step)
-        self.monitor.report(self.context, self.state, flight)
+            pending.wait()
+            self._apply(pending, before_step)
+        self.round_monitor.report(self.context, self.state, pending)
 
     @without_autocast()
     def finish_round(self) -> None:
-        if self._flight is None and self.state.launched is not None:
+        """Apply the round in flight, also one that a loaded state has yet to send; collective."""
+        if self._pending is None and self.state.launched is not None:
             self._start_once()
             self._relaunch(self.state.launched)
         self._find_writes()
-        self.apply_flight()
+        self.apply_pending()
 
-    def _relaunch(self, launched: State) -> None:
+    def _relaunch(self, launched: RoundState) -> None:
         """Relaunch the round that was in flight when the checkpoint was saved."""
         if self.context.is_elastic:  # the other workers have not loaded it
-            self.drop_flight()
+            self.drop_pending()
             return
         with self._in_round():
             names = "period", "moved", "gradients", "loss", "update", "sketch", "has_arrived"
             at_launch = {name: getattr(launched, name) for name in names}
-            at = self.state._replace(**at_launch, clock=launched.clock)
+            at = replace(self.state, **at_launch, clock=launched.clock)
             start = self.checks.before_round(Call.STEP, at, launched.period.agreed_lr, False)
             if start.agreed.is_resent_alone:
                 self._catch_up()
                 return
             now = self.state
             at_launch["period"] = launched.period._replace(agreed_lr=start.agreed.lr)
-            at = now._replace(**at_launch, clock=start.agreed.clock, launched=None)
+            at = replace(now, **at_launch, clock=start.agreed.clock, launched=None)
             has_snapshot = self.context.method.delay > 1
             snapshot = now.buffers.get("snapshot", start.x) if has_snapshot else None
             self._launch(at, start, True, snapshot)
@@ -341,13 +379,7 @@ class Rounds(Keeper):
             self.assign(clock=self.state.clock - 1)  # the others have not taken that step yet
         return call
 
-    def adopt_largest_clock(self) -> None:
-        self.answer()
-
     # ------------------------------------------------------------------ between steps
-
-    def own_parameters(self) -> list[Tensor]:
-        return self.context.trained(self.state.moved)
 
     def add_parameters(self, parameters: list[Tensor]) -> None:
         """Give all ranks rank 0's values of the parameters of a new group, in the next round."""
@@ -355,8 +387,9 @@ class Rounds(Keeper):
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def report_loss(self, loss: Any) -> None:
+        """Take note of a step's loss, if the method or its records need it."""
         if self.context.method.pushes and self.monitor.sinks:
-            self.monitor.losses.add(loss)
+            self.round_monitor.losses.add(loss)
         if self.context.method.weighs_by == "loss":
             own = statistics.loss_of_step(self.context, loss)
             self.assign(loss=statistics.with_step(self.state.loss, own))
@@ -383,26 +416,30 @@ class Rounds(Keeper):
 
     def gather_in_node(self) -> None:
         """Complete the round in flight: another rank of this node may wait for it in ``step()``."""
-        if self._flight is not None:
-            with self.workers.applying(self._flight.context.transport):
-                self._flight.gather_in_node()
+        if self._pending is not None:
+            with self.collectives.applying(self._pending.context.transport):
+                self._pending.gather_in_node()
 
     # ------------------------------------------------------------------ other weights
 
-    def save(self) -> dict[str, Any]:
+    @property
+    def needs_own_state(self) -> bool:
+        return True
+
+    def save(self) -> Saved:
         if self.checks.deferred is not None and self.checks.deferred.check.not_finite():
             self.drain()  # it raises, before NaN replaces the last good checkpoint
         launched = self.state.launched
-        if self._flight is not None and launched is not None:
-            launched = self._flight.saved(launched)
-        return to_dict(self.context, self.state._replace(launched=launched))
+        if self._pending is not None and launched is not None:
+            launched = self._pending.saved(launched)
+        return to_dict(self.context, replace(self.state, launched=launched))
 
-    def load(self, saved: dict[str, Any]) -> None:
+    def load(self, saved: Saved) -> None:
         before = self.state
         has_agreed = self.checks.has_agreed
         loaded = from_dict(self.context, saved)
-        self._lone_loads.keep(self.context, self.state, self._flight, self._has_stepped)
-        self._forget_flight()
+        self._lone_loads.keep(self.context, self.state, self._pending, self._has_stepped)
+        self._forget_pending()
         if loaded.clock != before.clock:
             self.context.diagnostics.watch(None)
         self._resume(loaded)
@@ -411,14 +448,15 @@ class Rounds(Keeper):
             self.checks.has_agreed = has_agreed and not self.context.method.adds_differences
 
     def reset_memory(self) -> None:
-        self._lone_loads.keep(self.context, self.state, self._flight, self._has_stepped)
+        self._lone_loads.keep(self.context, self.state, self._pending, self._has_stepped)
         self.assign(buffers=BufferStore(), outer=None, compressors=(), writes=Writes())
-        self.drop_flight()
+        self.drop_pending()
+        control_variates.reset(self.context.engine.state)
         super().reset_memory()
 
-    def drop_flight(self) -> None:
+    def drop_pending(self) -> None:
         """Drop the background round and the last sketches: parameters were replaced."""
-        self._flight = None
+        self._pending = None
         if (compressor := self.state.model_compressor) is not None:
             compressor.drop_transfers()
             if self.context.method.topology is not None:
@@ -426,26 +464,25 @@ class Rounds(Keeper):
         self.assign(launched=None, drift=self.state.drift._replace(rows=None))
         self.checks.has_agreed &= not self.context.method.adds_differences  # a part is skipped
 
-    def _forget_flight(self) -> None:
-        self._flight = None
+    def _forget_pending(self) -> None:
+        self._pending = None
         self.checks.deferred = None
 
     def open_call_counter(self) -> None:
+        """Begin to count the collective calls of a node whose ranks share their state."""
         self._lone_loads.open_counter(self.context, self.state)
 
     def watch_parameters(self) -> None:
+        """Watch whether local steps move the workers apart from their common start."""
         if self.context.has_peers and not self.context.transport.batch:
             self.context.diagnostics.watch(self.context.participants(self.state.moved).x.rows)
-
-    def warn_of_learning(self, buffers: list[Tensor]) -> None:
-        unaveraged.warn_of_learning(self.context, buffers)
 
     def begin_call(self) -> None:
         """Begin a step or another collective call; take back a load that the node has not made."""
         if (replaced := self._lone_loads.enter_call(self.context, self.state)) is not None:
             loaded_clock = self.state.clock
             self.state = replaced.state
-            self._flight = replaced.flight
+            self._pending = replaced.pending
             self._has_stepped = replaced.has_stepped
             self._lone_loads.take_back(self.context, replaced, loaded_clock)
 
@@ -453,7 +490,7 @@ class Rounds(Keeper):
 
     def check(self, transport: Transport, shards: Transport | None) -> None:
         method = self.context.method
-        self.workers.check(transport)
+        self.collectives.check(transport)
         method.validate(transport.size)
         check_transport(transport, method.compress, method.topology is not None)
 
@@ -461,6 +498,7 @@ class Rounds(Keeper):
         route.check_within_worker()
 
     def check_models(self) -> None:
+        """Warn of layers that defeat the method."""
         layers = (*model.modules() for model in self.context.inventory.models)
         if any(isinstance(m, nn.SyncBatchNorm) and m.process_group is None for m in layers):
             warn(
@@ -475,12 +513,19 @@ class Rounds(Keeper):
     def route_gradients(self) -> None:
         self.route.within_worker()
 
-    def take_over(self, old: Keeper, is_named: bool) -> None:
+    def take_over(self, old: Worker, is_named: bool) -> None:
         super().take_over(old, is_named)
-        self.checks.counter = old.checks.counter
-        self.checks.to_broadcast = old.checks.to_broadcast
+        self.round_monitor = RoundMonitor(self.monitor)
+        if isinstance(old, Rounds):
+            self.checks.counter = old.checks.counter
+            self.checks.to_broadcast = old.checks.to_broadcast
 
-    def inherit(self, old: Keeper) -> None:
+    def close(self) -> None:
+        self.round_monitor.saves.stop()
+        self.context.latest_mean.reset()
+
+    def inherit(self, old: Rounds) -> None:
+        """Keep what all workers share of the old method's state, after a change on all ranks."""
         kind = model_compressor(self.context.method.compress)
         earlier = old.state.model_compressor
         if kind and earlier and self.context.method.topology is old.context.method.topology is None:
@@ -489,25 +534,33 @@ class Rounds(Keeper):
             self.assign(compressors=[compressor], writes=old.state.writes)
             self._note_values()
 
-    def connect(
-        self, transport: Transport, shards: Transport | None = None, restarted: bool = False
-    ) -> None:
-        super().connect(transport, shards, restarted)
+    def connect(self, transport: Transport, shards: Transport | None = None) -> None:
+        super().connect(transport, shards)
         self._lone_loads.forget_node()
 
+    def note_restart(self) -> None:
+        """Reset what refers to the earlier workers, after a launcher has restarted them."""
+        self._reset_workers("the workers were restarted")
+        self.assign(period=Period())
+
     def _set_rank(self, workers: int, worker: int | None) -> None:
+        """Also reset what another world size or another rank makes invalid."""
         if self.state.worker != worker and self.context.method.remembers_others:
             self.assign(exchanges=0)  # the next handshake shows it, and all ranks reset
+        if self.state.workers not in (None, workers):
+            self._reset_workers(f"the state is of {self.state.workers} workers, not {workers}")
         super()._set_rank(workers, worker)
+        self.checks.has_agreed = False
 
     def _reset_workers(self, why: str) -> None:
-        self.reset_shared_state(why, drops_flight=self.state.launched is not None)
-        super()._reset_workers(why)
+        """Reset all that refers to the earlier workers; a warning of lost state says ``why``."""
+        self.reset_shared_state(why, drops_pending=self.state.launched is not None)
+        control_variates.reset(self.context.engine.state)
         self.assign(launched=None, exchanges=0, gradients=NO_STEPS, loss=NO_STEPS)
         self.assign(update=None, sketch=None)
-        self._forget_flight()
+        self._forget_pending()
 
-    def reset_shared_state(self, why: str, drops_flight: bool = False) -> None:
+    def reset_shared_state(self, why: str, drops_pending: bool = False) -> None:
         """Reset state that is invalid after the workers change, and warn."""
         state = self.state
         method = self.context.method
@@ -515,7 +568,7 @@ class Rounds(Keeper):
             "the state of the control": state.control or state.steering != SteeringState(),
             "the error-feedback state": any(each.buffers for each in state.compressors),
             "the control variates": method.state == "control_variates" and state.has_averaged,
-            "the round in flight": drops_flight,
+            "the round in flight": drops_pending,
         }
         names = [name for name, is_there in lost.items() if is_there]
         # In elastic jobs, also in Horovod's, that happens whenever the workers connect.
@@ -526,18 +579,18 @@ class Rounds(Keeper):
     # ------------------------------------------------------------------ for elastic jobs
 
     def undo_round(self) -> None:
-        """Restore the tensors that a failed round has changed, and forget its flight."""
+        """Restore the tensors that a failed round has changed, and forget that round."""
         for values, copy in self._backups:
             values.copy_(copy)
         self._backups = []
-        self._forget_flight()
+        self._forget_pending()
 
     def end_repeated_round(self) -> None:
         """Count a round whose further exchanges are lost, because the workers change.
 
         A member that has yet to apply the last committed exchange counts the round when it does.
         """
-        if self._flight is None and repeats(self.context, self.state):
+        if self._pending is None and repeats(self.context, self.state):
             self.assign(rounds=self.state.rounds + 1)
 
     def _back_up(self, x: Buckets, sends: Sequence[Tensor]) -> None:
@@ -547,5 +600,5 @@ class Rounds(Keeper):
         self._backups = [(each, self._scratch.copy_of(n, each)) for n, each in written.items()]
 
     def free_scratch(self) -> None:
-        if self._flight is None:
+        if self._pending is None:
             self._scratch = BufferStore()

@@ -2,7 +2,7 @@
 
 import threading
 
-from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.context import RoundContext
 from consensus_opt.rounds.monitoring.risks import Risk
 
 _LATEST = threading.local()
@@ -53,7 +53,7 @@ class _Group:
 class Member:
     """Lets an optimizer fall back in one step with its group; make it in the first step."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: RoundContext) -> None:
         across = context.transport.levels()[-1]
         job_ranks = getattr(across, "job_ranks", ())[: across.size]
         ranks = across.size, across.batch, list(job_ranks), context.shards.size

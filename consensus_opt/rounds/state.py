@@ -1,10 +1,11 @@
 """The checkpointed state of rounds.
 
-It is immutable. ``Rounds`` and its ``Checks`` replace it; other code returns ``Changes``.
+It is immutable. ``Rounds`` and its ``RoundChecks`` replace it; other code returns ``Changes``.
 Only model-sized tensors (``buffers``, ``compressors``, ``outer``) change in place.
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 import torch
@@ -15,6 +16,7 @@ from consensus_opt.methods.drift import Drift
 from consensus_opt.methods.steering_state import SteeringState
 from consensus_opt.rounds.buffers import BufferStore
 from consensus_opt.rounds.streaming.writes import Writes
+from consensus_opt.worker.state import State
 
 type Changes = dict[str, Any]
 """New values for fields of the state."""
@@ -37,22 +39,20 @@ class Period(NamedTuple):
         return Period(self.last_round, lr * ratio, lr)
 
 
-class State(NamedTuple):
-    """The state of one worker.
+@dataclass(frozen=True, eq=False, kw_only=True)
+class RoundState(State):
+    """The state of one worker with local steps.
 
     Attributes:
         buffers: Copies of the parameters by name: an outer "start", a "centre", a "snapshot".
-        clock: Calls of ``step()`` so far; all timing counts in it.
         exchanges: Exchanges so far: the phase of a time-varying topology. A streamed method counts
             the parts that it has sent.
         period: What the timing needs to schedule the next round.
-        peak_lr: The largest learning rate of any round, for schedules.
         has_averaged: Whether these workers have made a round together since the last reset.
         control: The state of a periodic method's control.
         steering: The state of a streamed method's control.
         normalizes: Whether the optimizer was measured to be adaptive; None if unknown.
         writes: What tells a streamed method that the script has written parameters.
-        moved: Positions in the optimizer of the parameters that trained since the last round.
         gradients: The sum of ``||g||^2`` since a round used it, and the number of steps.
         loss: The same for the reported loss.
         update: The sketch of this worker's last update, until a streamed round has sent it.
@@ -65,29 +65,23 @@ class State(NamedTuple):
         has_arrived: In a saved ``launched``, whether ``compressors`` hold the round's result.
     """
 
-    buffers: BufferStore
-    clock: int = 0
-    rounds: int = 0
+    buffers: BufferStore = field(default_factory=BufferStore)
     exchanges: int = 0
-    period: Period = Period()
-    peak_lr: float = 0.0
-    workers: int | None = None
-    worker: int | None = None
+    period: Period = field(default_factory=Period)
     has_averaged: bool = False
-    control: Mapping[str, float] = {}
-    steering: SteeringState = SteeringState()
+    control: Mapping[str, float] = field(default_factory=dict)
+    steering: SteeringState = field(default_factory=SteeringState)
     normalizes: bool | None = None
-    writes: Writes = Writes()
-    moved: frozenset[int] = frozenset()
+    writes: Writes = field(default_factory=Writes)
     gradients: Tensor = NO_STEPS
     loss: Tensor = NO_STEPS
     update: Tensor | None = None
     sketch: Tensor | None = None
-    drift: Drift = Drift()
+    drift: Drift = field(default_factory=Drift)
     outer: dict[str, Any] | None = None
     compressors: Sequence[AnyCompressor] = ()
     compressed: Sequence[int] | None = None
-    launched: State | None = None
+    launched: RoundState | None = None
     has_arrived: bool = False
 
     @property
@@ -101,10 +95,17 @@ class State(NamedTuple):
         """The numbers that determine which messages a rank sends next."""
         return [self.clock, self.exchanges, self.launched is not None]
 
-    def reset(self) -> State:
+    def reset(self) -> RoundState:
         """Return the state without what is invalid after the workers change.
 
         The peak learning rate and the size of the drift stay: DPPF's strengths follow from them.
         """
-        state = self._replace(control={}, steering=SteeringState(), writes=Writes(), compressors=())
-        return state._replace(has_averaged=False, drift=self.drift._replace(rows=None))
+        return replace(
+            self,
+            control={},
+            steering=SteeringState(),
+            writes=Writes(),
+            compressors=(),
+            has_averaged=False,
+            drift=self.drift._replace(rows=None),
+        )

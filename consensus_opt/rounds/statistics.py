@@ -12,8 +12,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.state import Changes, State
+from consensus_opt.rounds.context import RoundContext
+from consensus_opt.rounds.state import Changes, RoundState
 from consensus_opt.rounds.streaming.meter import Meter
 from consensus_opt.rounds.streaming.parts import is_awaited
 from consensus_opt.transports.tensors import local, norms
@@ -27,19 +27,19 @@ class Measurements:
         self._needs_gradient_norm = False  # this step's gradients are yet to be measured
         self._before_update: tuple[Meter, Tensor] | None = None  # a sample of the parameters
 
-    def begin_step(self, context: Context, state: State, has_gradients: bool) -> Changes:
+    def begin_step(self, context: RoundContext, state: RoundState, has_gradients: bool) -> Changes:
         """Measure the gradients now if they are final, and otherwise after the update."""
         self._needs_gradient_norm = context.method.uses_gradients and context.has_peers
         return self._gradient_norm(context, state) if has_gradients else {}
 
-    def before_update(self, context: Context, state: State) -> None:
+    def before_update(self, context: RoundContext, state: RoundState) -> None:
         if self.hides_next_update:
             self.hides_next_update = False
         elif context.method.measures_updates and context.has_peers:
             meter = context.participants(state.moved).meter
             self._before_update = None if meter is None else (meter, meter.sample())
 
-    def after_update(self, context: Context, state: State) -> Changes:
+    def after_update(self, context: RoundContext, state: RoundState) -> Changes:
         """Return what the next header says of this step's gradients and update."""
         changes = self._gradient_norm(context, state)
         if (sketch := context.diagnostics.gradient_sketch.take()) is not None:
@@ -55,14 +55,14 @@ class Measurements:
             changes["update"] = update
         return changes
 
-    def _gradient_norm(self, context: Context, state: State) -> Changes:
+    def _gradient_norm(self, context: RoundContext, state: RoundState) -> Changes:
         if not self._needs_gradient_norm or (squared := _gradients_of_step(context)) is None:
             return {}
         self._needs_gradient_norm = False
         return {"gradients": with_step(state.gradients, squared)}
 
 
-def _gradients_of_step(context: Context) -> Tensor | None:
+def _gradients_of_step(context: RoundContext) -> Tensor | None:
     """Return this rank's share of ``||g||^2``; None where there are no gradients."""
     if (norm := context.engine.gradient_norm()) is not None:
         return torch.tensor(norm**2 / context.shards.size, dtype=torch.float64, device="cpu")
@@ -72,7 +72,7 @@ def _gradients_of_step(context: Context) -> Tensor | None:
     return squared_gradients(counted, bool(context.transport.batch))
 
 
-def loss_of_step(context: Context, loss: Any) -> Tensor:
+def loss_of_step(context: RoundContext, loss: Any) -> Tensor:
     """Return a reported loss as one finite number for each worker; NaN ranks as the worst."""
     own = torch.as_tensor(loss).detach().double()
     shape = context.transport.batch

@@ -14,10 +14,10 @@ from torch import Tensor
 from consensus_opt.compression.parameters import Compressor, ModelCompressor, model_compressor
 from consensus_opt.methods import Method
 from consensus_opt.rounds.buffers import BufferStore
-from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.context import RoundContext
 from consensus_opt.rounds.plan import Plan
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.gates import common_gate
+from consensus_opt.transports.flags import true_on_all_ranks
 from consensus_opt.transports.transport import Pending, Transport
 
 
@@ -33,11 +33,11 @@ class WriteBack:
         adds_differences: Whether the result is ``average - value``, and not the new values.
         x: The values of the round; in ``applying`` its result.
         flat: Flat buffers with the values and for the result, if ``stage`` was asked for them.
-        gate: A streamed round leaves the parameters as they are if this holds False.
+        may_apply: A streamed round leaves the parameters as they are if this holds False.
     """
 
     in_background = adds_differences = False
-    gate: Tensor | None = None
+    may_apply: Tensor | None = None
 
     def __init__(self, parameters: Buckets, snapshot: Buckets | None, scratch: BufferStore) -> None:
         self.parameters = self.x = parameters
@@ -45,7 +45,7 @@ class WriteBack:
         self.scratch = scratch
         self.flat: list[tuple[Tensor, Tensor]] = []
 
-    def stage(self, context: Context, plan: Plan, multiple: int, is_read_only: bool) -> None:
+    def stage(self, context: RoundContext, plan: Plan, multiple: int, is_read_only: bool) -> None:
         """Prepare the values that are sent.
 
         If ``multiple`` is not 0, they lie in one flat buffer for each dtype, padded to a multiple
@@ -72,9 +72,9 @@ class WriteBack:
         for _, result in self.flat:
             transport.put_together(result)
 
-    def share_gate(self, levels: Sequence[Transport]) -> None:
-        """Close the gate if any rank of these transports has closed its own; collective."""
-        self.gate = common_gate(levels, self.gate, self.parameters.device)
+    def agree_on_applying(self, levels: Sequence[Transport]) -> None:
+        """Skip the round if any rank of these transports has to skip it; collective."""
+        self.may_apply = true_on_all_ranks(levels, self.may_apply, self.parameters.device)
 
     @contextmanager
     def applying(self, parameters: Buckets, finish: Callable[[], None]) -> Iterator[None]:
@@ -92,7 +92,7 @@ class _OnCopy(WriteBack):
 
     in_background = True
 
-    def stage(self, context: Context, plan: Plan, multiple: int, is_read_only: bool) -> None:
+    def stage(self, context: RoundContext, plan: Plan, multiple: int, is_read_only: bool) -> None:
         source = self._snapshot or self.parameters
         if self._snapshot and is_read_only:
             self.x = self._snapshot
@@ -111,7 +111,7 @@ class KeepWrites(_OnCopy):
     What the script has written meanwhile is added to it, which takes the memory of one more model.
     """
 
-    def stage(self, context: Context, plan: Plan, multiple: int, is_read_only: bool) -> None:
+    def stage(self, context: RoundContext, plan: Plan, multiple: int, is_read_only: bool) -> None:
         super().stage(context, plan, multiple, is_read_only)
         self._sent = self.scratch.flat("sent", [[row] for row in self.parameters.rows])
         if self._sent.views:
@@ -148,7 +148,7 @@ class AddDifference(WriteBack):
 
     in_background = adds_differences = True
 
-    def stage(self, context: Context, plan: Plan, multiple: int, is_read_only: bool) -> None:
+    def stage(self, context: RoundContext, plan: Plan, multiple: int, is_read_only: bool) -> None:
         compressor = next(iter(plan.compressors), Compressor())
         assert isinstance(compressor, Compressor)
         self._part = plan.part
@@ -175,19 +175,19 @@ class AddDifference(WriteBack):
         return self._values.buffers + self._differences.buffers
 
     def gather_in_node(self, transport: Transport) -> None:
-        """Let a closed gate clear this rank's shard: all ranks then add the same differences."""
+        """Clear this rank's shard of a skipped round, so all ranks add the same differences."""
         if not self.flat:  # the round's thread has gathered them
-            self.share_gate(transport.levels()[:-1])
-        elif self.gate is not None:
+            self.agree_on_applying(transport.levels()[:-1])
+        elif self.may_apply is not None:
             for values, differences in self.flat:
-                transport.share(values, differences)[2].mul_(self.gate.to(values.device))
-            self.gate = None
+                transport.share(values, differences)[2].mul_(self.may_apply.to(values.device))
+            self.may_apply = None
         super().gather_in_node(transport)
 
     def _update(self, parameters: Buckets) -> None:
-        if self.gate is not None:
+        if self.may_apply is not None:
             for buffer in self._differences.buffers:
-                buffer.mul_(self.gate.to(buffer.device))
+                buffer.mul_(self.may_apply.to(buffer.device))
         buckets = self._part.of(parameters).views
         for views, difference in zip(buckets, self._differences.views, strict=True):
             differences = _split_like(views, difference.to(views[0].dtype))
@@ -199,7 +199,7 @@ class AddDecoded(WriteBack):
 
     in_background = adds_differences = True
 
-    def stage(self, context: Context, plan: Plan, multiple: int, is_read_only: bool) -> None:
+    def stage(self, context: RoundContext, plan: Plan, multiple: int, is_read_only: bool) -> None:
         (compressor,) = plan.compressors
         assert isinstance(compressor, ModelCompressor)
         compressor.rounds_new_reference = context.method.follows_link
@@ -214,10 +214,10 @@ class AddDecoded(WriteBack):
         return self._tensors
 
     def gather_in_node(self, transport: Transport) -> None:
-        self.gate = self._compressor.gather_with_gate(transport, self.parameters, self.gate)
+        self.may_apply = self._compressor.gather_in_node(transport, self.parameters, self.may_apply)
 
     def _update(self, parameters: Buckets) -> None:
-        self._compressor.apply(parameters, self._strength, self.gate)
+        self._compressor.apply(parameters, self._strength, self.may_apply)
 
 
 def _split_like(views: list[Tensor], bucket: Tensor) -> tuple[Tensor, ...]:

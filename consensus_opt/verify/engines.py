@@ -20,10 +20,10 @@ from consensus_opt.transports import Transport
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.verify.job import VerifyJob
 from consensus_opt.verify.model import LOSS_SCALE, PASSES, Model, Task
-lazy from consensus_opt.backends.horovod_gloo import connect as over_horovod
+lazy from consensus_opt.backends.horovod.gloo import connect as over_horovod
 lazy from consensus_opt.backends.mpi.transport import MPITransport
-lazy from consensus_opt.integrations import fsdp
-lazy from consensus_opt.integrations import horovod as hvd
+lazy from consensus_opt.engines import horovod as hvd
+lazy from consensus_opt.engines.fsdp import optimizer as fsdp
 
 _BUCKET_BYTES = 128 << 10
 """This gives the small model as many buckets as a large one has."""

@@ -35,7 +35,7 @@ _MODULES = {
     "torch": "torch.distributed",
     "deepspeed": "deepspeed",
     "mpi": "consensus_opt.backends.mpi.transport",
-    "horovod": "consensus_opt.integrations.horovod",
+    "horovod": "consensus_opt.engines.horovod",
 }
 
 

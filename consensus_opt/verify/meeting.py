@@ -27,8 +27,8 @@ from consensus_opt.backends.rendezvous import init_process_group, serve_meeting
 from consensus_opt.backends.stores import INTERFACE_VARIABLES, meet, own_address_toward
 from consensus_opt.backends.torch_distributed import TorchTransport
 from consensus_opt.transports.raise_on_all_ranks import gather_texts
-lazy from consensus_opt.backends.horovod import hvd
-lazy from consensus_opt.backends.horovod_gloo import connect as over_horovod
+lazy from consensus_opt.backends.horovod.gloo import connect as over_horovod
+lazy from consensus_opt.backends.horovod.transport import hvd
 lazy from consensus_opt.backends.mpi.transport import MPITransport
 
 _TORCH: Any = dist

@@ -34,7 +34,7 @@ from consensus_opt.verify.engines import Trainer
 from consensus_opt.verify.job import VerifyJob
 from consensus_opt.verify.local_steps import CONTROLLED, DPPF, GOSSIP, STREAMING
 from consensus_opt.verify.table import Check, Row
-lazy from consensus_opt.backends.horovod import hvd
+lazy from consensus_opt.backends.horovod.transport import hvd
 lazy from consensus_opt.backends.mpi.runtime import MPI
 
 _FP32 = torch.float32

@@ -16,7 +16,8 @@ from torch.distributed.fsdp import fully_shard
 lazy import horovod.torch as hvd
 
 from consensus_opt.backends.stores import machine
-from consensus_opt.integrations.deepspeed import consensus_of, library
+from consensus_opt.engines.deepspeed import library
+from consensus_opt.engines.deepspeed.start import consensus_of
 from consensus_opt.patching import patched
 from consensus_opt.transports import plain_values
 from consensus_opt.transports.raise_on_all_ranks import gather_json, gather_numbers

@@ -7,7 +7,8 @@ from typing import Any
 import torch
 
 from consensus_opt.backends.launcher import local_rank
-from consensus_opt.integrations.deepspeed import consensus_of, library
+from consensus_opt.engines.deepspeed import library
+from consensus_opt.engines.deepspeed.start import consensus_of
 from consensus_opt.verify.engines import Shard, Trained, close
 from consensus_opt.verify.job import VerifyJob
 from consensus_opt.verify.model import PASSES, Model, Task

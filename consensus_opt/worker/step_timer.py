@@ -5,7 +5,7 @@ On a GPU it uses events, and reads them once the GPU has passed them, so the hos
 A step may also wait for a message outside of this package: in the script's ``synchronize()``, or in
 a collective call that queues behind the message. No event tells such a wait from computation. So
 some steps are *exposed*: they do not overlap their messages with the script's work, and then all
-waiting happens here. See ``Keeper.expose``.
+waiting happens here. See ``Rounds.expose``.
 """
 
 import threading

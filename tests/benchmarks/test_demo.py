@@ -1,72 +1,24 @@
-"""`make run`: its jobs and its link, and the contenders that other studies share."""
+"""`make run`: its jobs and its link."""
 
 import os
 import re
 import subprocess
 import sys
-from dataclasses import replace
-from functools import partial
 
 import pytest
 import torch
-from torch.nn.utils import parameters_to_vector
 
-from benchmarks.common.contenders import DDP, STREAMING, Training
 from benchmarks.common.launchers import ROOT
-from benchmarks.common.tasks import LANGUAGE_MODEL, loss
+from benchmarks.common.tasks import LANGUAGE_MODEL
 from benchmarks.demo import comparison as demo
 from benchmarks.network import loopback
-from tests.support.harness import run_ranks
-
-TASK = replace(
-    LANGUAGE_MODEL,
-    steps=8,
-    batch=4,
-    inner=torch.optim.SGD,
-    lr=0.1,
-    warm_up=None,
-    held_out=lambda: LANGUAGE_MODEL.draw(16, torch.Generator()),
-)
-close = partial(torch.testing.assert_close, atol=1e-6, rtol=0)
-
-
-def weights(model: torch.nn.Module) -> torch.Tensor:
-    return parameters_to_vector(model.parameters()).detach()
-
-
-def trained(name: str) -> torch.Tensor:
-    list((own := Training(name, TASK, 1)).steps())
-    own.finish()
-    return weights(own.model)
-
-
-def train_all(rank: int) -> dict[str, torch.Tensor]:
-    return {name: trained(name) for name in (DDP, STREAMING)}
-
-
-def in_one_process(count: int) -> torch.nn.Module:
-    torch.manual_seed(1)
-    model = TASK.model()
-    for (x,), (y,) in replace(TASK, steps=count).batches(1, 1):
-        model.zero_grad()
-        loss(model(x), y).backward()
-        TASK.optimizer(model.parameters()).step()
-    return model
-
-
-def test_contenders_train_as_their_names_say() -> None:
-    found, other = run_ranks(2, train_all, timeout=300)
-    close(found, other)
-    close(found[DDP], weights(in_one_process(8)))
-    moved = found[DDP].dist(weights(in_one_process(0)))
-    assert 0 < found[STREAMING].dist(found[DDP]) < moved
 
 
 def test_the_language_model_does_not_see_what_it_predicts() -> None:
-    model, text = TASK.model(), torch.zeros(2, 32, dtype=torch.long)
+    model, text = LANGUAGE_MODEL.model(), torch.zeros(2, 32, dtype=torch.long)
     text[1, 20] = 1
     first, second = model(text)
-    close(first[:20], second[:20])
+    torch.testing.assert_close(first[:20], second[:20], atol=1e-6, rtol=0)
     assert not first[21].allclose(second[21])
 
 

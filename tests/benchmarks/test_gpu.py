@@ -10,7 +10,7 @@ import torch
 
 from benchmarks import network
 from benchmarks.gpu import __main__ as gpu
-from benchmarks.gpu import hidden, links, losses, models, stacked, text
+from benchmarks.gpu import launcher_steps, links, losses, models, stacked, text
 from benchmarks.gpu.paced import Paced, batch_for
 from benchmarks.train.launch import choose_gpu
 from tests.benchmarks.marks import long
@@ -78,12 +78,12 @@ def test_the_recommended_lines_are_timed_under_each_launcher(
     status = gpu.main(["--device=cpu", f"--ranks={ranks}", "--checks", launcher])
     shown = capsys.readouterr().out
     assert status == 0, shown
-    assert all(f'"{name}": ' in shown for name in hidden.METHODS)
+    assert all(f'"{name}": ' in shown for name in launcher_steps.METHODS)
     assert shown.splitlines()[-1].startswith(f"| {launcher} | ViT-B | 2 x {ranks // 2} | plain | ")
 
 
 def test_the_table_divides_by_the_step_without_a_network() -> None:
-    names = hidden.ALONE, "fp32", *hidden.METHODS
+    names = launcher_steps.ALONE, "fp32", *launcher_steps.METHODS
     timed = dict(zip(names, (0.1, 0.5, 0.12, 0.11), strict=True))
     timed |= {"workers": "2 x 8", "kernels": True}
     results = {
@@ -91,7 +91,7 @@ def test_the_table_divides_by_the_step_without_a_network() -> None:
         "b": {"ViT-B": timed | {"kernels": False}},
         "c": {"failed": "why"},
     }
-    assert hidden.table(results).replace(" ViT-B | 2 x 8 |", "").splitlines()[2:] == [
+    assert launcher_steps.table(results).replace(" ViT-B | 2 x 8 |", "").splitlines()[2:] == [
         "| a | fused | 100.0 ms | 5.00 | 4.00 | 1.20 | 1.10 |",
         "| b | plain | 100.0 ms | 5.00 |  | 1.20 | 1.10 |",
         "| c | failed |" + 7 * "  |",

@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import network
-from benchmarks.nodes import gradients
+from benchmarks.nodes import launchers as study
 from benchmarks.nodes.launch import launch
 from benchmarks.quality import real, runs
 from benchmarks.rounds import __main__ as rounds
@@ -216,10 +216,9 @@ def test_a_resnet_trains_between_two_nodes_with_a_node_as_one_worker(
     ],
 )
 @pytest.mark.usefixtures("as_root")
-def test_quantized_gradients_are_timed_beside_the_all_reduce_of_the_launcher(job: str) -> None:
-    *_, row = gradients.table(gradients.measure(job, turns=1, links=[2])).splitlines()
-    fp16 = "none" if job == "mpirun" else r"[\d.]+"
-    assert re.fullmatch(rf"\| {job} \| [\d.]+ \| {fp16} \| [\d.]+ \|", row)
+def test_both_methods_are_timed_beside_the_all_reduce_of_the_launcher(job: str) -> None:
+    *_, row = study.table(study.measure(job, turns=1, models=["1 M parameters"])).splitlines()
+    assert re.fullmatch(rf"\| {job}( \| [\d.]+){{3}} \|", row)
 
 
 @pytest.mark.usefixtures("as_root")

@@ -1,7 +1,6 @@
 """Stacked workers train as single ones do, and the tables say what the runs hold."""
 
 import copy
-import inspect
 import logging
 import re
 import warnings
@@ -20,14 +19,12 @@ from benchmarks.common import cifar, store
 from benchmarks.common.launchers import ROOT
 from benchmarks.common.store import Run
 from benchmarks.quality import __main__ as quality
-from benchmarks.quality import ablations, data, models, rows, runs, tables
+from benchmarks.quality import data, models, rows, runs, tables
 from benchmarks.quality.optimizers import Adafactor, InTurn, Lamb, Muon
 from benchmarks.quality.rows import Row
 from benchmarks.quality.runs import DDP, LINE
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import Inner, Single, Stacked, Training, constant, fit
-from consensus_opt.methods import tuning
-from tests.support import noise
 
 KEPT = ROOT / "benchmarks" / "results" / "quality.json"
 X = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
@@ -156,49 +153,6 @@ def test_a_simulated_run_does_not_stand_for_one_on_real_ranks() -> None:
     kept, wanted = [run("muon", 1, DDP, 3), run("muon", 2, LINE, 3)], [Row("muon", 2)]
     assert rows.missing(kept, wanted, [3]) == []
     assert rows.missing(kept, wanted, [3], real=True) == [("muon", 2, LINE, 3)]
-
-
-def test_each_tuned_constant_has_an_ablation_with_kept_runs() -> None:
-    tuned = re.findall(r'^(\w+) = .*\n"""Tuned', inspect.getsource(tuning), re.M)
-    assert "TARGET" in tuned
-    assert [name for name in tuned if f"`{name} = " not in "".join(ablations.ABLATIONS)] == []
-    kept = store.read(KEPT)
-    assert rows.missing(kept, rows.ABLATED_ROWS, ablations.SEEDS) == []
-    costs = re.findall(r"^\| no step blocks.*?\| (\S+)", tables.ablated(kept), re.M)
-    page = (ROOT / "benchmarks" / "README.md").read_text()
-    assert re.findall(r"never block, \D+([\d.]+\d)\D+([\d.]+\d)", page) == [tuple(costs)]
-
-
-def on_noise(method: str, inner: object) -> torch.Tensor:
-    """Return the workers' parameters after a warm-up, a peak and a decay."""
-
-    def make_uneven(small: torch.Tensor, large: torch.Tensor) -> None:
-        large.grad.add_(0.3 * large.grad[0].clone())  # the workers agree in part
-        small.grad.mul_(30)
-
-    run = noise.Run(runs.recipe(method), 16, inner, (4096, 12288))
-    for lr in *(0.002 * step for step in range(1, 21)), 0.04, 0.04, 0.035, *[0.001] * 20:
-        run.optimizer.param_groups[0]["lr"] = lr
-        run.train(1, make_uneven)
-    return run.values()
-
-
-def test_each_ablation_changes_the_training_and_is_undone() -> None:
-    rmsprop = partial(optim.RMSprop, alpha=0.9, momentum=0.9)
-    by_task = {"narrow-resnet18": noise.SGD, "rmsprop-momentum": rmsprop}
-    setups = {
-        name: (ablation.method, by_task.get(ablation.cells[0][0], noise.ADAM))
-        for name, ablation in ablations.ABLATIONS.items()
-    }
-    usual = {setup: on_noise(*setup) for setup in set(setups.values())}
-
-    def is_usual(setup: tuple[str, object]) -> bool:
-        return torch.equal(on_noise(*setup), usual[setup])
-
-    for name, setup in setups.items():
-        with ablations.ABLATIONS[name].change():
-            assert not is_usual(setup), name
-    assert all(map(is_usual, usual)), "an ablation has not been undone"
 
 
 def test_the_tables_compare_each_seed_with_ddps() -> None:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from consensus_opt.optimizer.choices import Choices
+from consensus_opt.optimizer.fall_back import FallBack
 from tests.differential.libraries import LIBRARIES
 from tests.differential.scripts import Script, draw
 from tests.differential.training import Training
@@ -46,7 +46,7 @@ def compare(script: Script, library: Any) -> Result:
 
 def main(launcher: str, seeds: list[int]) -> None:
     torch.set_num_threads(1)
-    Choices.falls_back = False  # otherwise a script that clips would leave the method under test
+    FallBack.falls_back = False  # otherwise a script that clips would leave the method under test
     warnings.simplefilter("ignore")
     library, results = LIBRARIES[launcher](), {}
     gc.freeze()

@@ -13,16 +13,13 @@ import pytest
 import yaml
 
 from benchmarks.common import store
-from benchmarks.low_rank import __main__ as low_rank
-from benchmarks.methods import __main__ as methods
-from benchmarks.nodes import gradients
+from benchmarks.nodes import launchers
 from benchmarks.papers import report as papers
 from benchmarks.papers.comparisons import AS_IN_PAPER, TUNED_DDP, TUNED_DPPF
 from benchmarks.quality import tables as quality
-from benchmarks.real_size import far_report
-from benchmarks.real_size import report as real_size
+from benchmarks.race import report as race
 from consensus_opt.cli import main
-from consensus_opt.integrations.autopatch import block
+from consensus_opt.engines.deepspeed import block
 from tests.docs import training_script
 
 ROOT = Path(__file__).parents[2]
@@ -162,13 +159,6 @@ def messages() -> Iterator[str]:
                 yield node.value
 
 
-def test_the_methods_that_learn_nothing_are_those_of_the_results() -> None:
-    measured = methods.table(store.read(ROOT / "benchmarks" / "results" / "methods.json"))
-    failed = re.findall(r"^\| `(\w+)\(.*\| 10.0 ±", measured, re.M)
-    assert failed
-    assert " and ".join(f"`{name}()`" for name in failed) + " learn nothing" in BENCHMARKS
-
-
 @pytest.mark.parametrize(
     ("method", "baseline"), [(TUNED_DPPF, TUNED_DDP), (AS_IN_PAPER, "the pull alone")]
 )
@@ -200,11 +190,11 @@ def test_the_tables_of_the_papers_are_those_of_the_results() -> None:
 @pytest.mark.parametrize(
     ("table", "file", "page"),
     [
-        (real_size.dppf, "real_size.json", RESULTS),
         (quality.defaults, "quality.json", RESULTS),
         (quality.of_factors, "low_rank_gradients.json", RESULTS),
-        (far_report.overview, "real_size.json", RESULTS),
-        (low_rank.table, "low_rank.json", BENCHMARKS),
+        (race.jobs, "race.json", RESULTS),
+        (race.trials, "race.json", BENCHMARKS),
+        (launchers.table, "launchers.json", RESULTS),
     ],
     ids=lambda each: getattr(each, "__name__", ""),
 )
@@ -214,19 +204,9 @@ def test_a_table_is_that_of_the_results(table: Callable[..., str], file: str, pa
     assert f"\n\n{table(runs)}\n\n" in page
 
 
-@pytest.mark.parametrize(
-    ("table", "file", "cells"),
-    [
-        (real_size.tuning, "real_size.json", "| ResNet-50 | `--lr 0.02` | 90.04 | 0.341 |"),
-        (quality.variants, "quality.json", "(tolerance=2)` | -0.037 ± 0.012 | 1/33; 12% | 3 |"),
-        (gradients.table, "gradients.json", "| torchrun | 1.06; 1.08; 1.12 | 1.10; 1.47; 2.51 |"),
-    ],
-    ids=["tuning", "variants", "gradients"],
-)
-def test_a_table_that_only_its_command_prints_has_the_results(
-    table: Callable[..., str], file: str, cells: str
-) -> None:
-    assert cells in table(store.read(ROOT / "benchmarks" / "results" / file))
+def test_the_table_of_variants_has_the_results() -> None:
+    runs = store.read(ROOT / "benchmarks" / "results" / "quality.json")
+    assert "(tolerance=2)` | -0.037 ± 0.012 | 1/33; 12% | 3 |" in quality.variants(runs)
 
 
 def test_each_page_is_in_the_navigation() -> None:

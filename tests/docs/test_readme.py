@@ -11,7 +11,7 @@ import torch
 from benchmarks.common import store
 from benchmarks.common.launchers import ROOT, free_port
 from benchmarks.nodes.launch import shell
-from benchmarks.real_size import far_report, report
+from benchmarks.race import report
 from consensus_opt.cli.cluster import Cluster
 
 README = (ROOT / "README.md").read_text()
@@ -45,35 +45,9 @@ def test_a_script_saves_a_model_that_has_learned(launcher: str, tmp_path: Path) 
     assert weight.dist(torch.eye(64)) < 4  # 9 at the start
 
 
-def test_the_headline_is_that_of_the_stored_runs_and_of_the_results() -> None:
-    headline = far_report.headline(store.read(report.KEPT))
-    assert "SparseLoCo" in headline
+def test_the_headline_is_that_of_the_stored_runs() -> None:
+    headline = report.headline(store.read(report.KEPT))
     assert f"\n\n{headline}\n\n" in "\n".join(README.splitlines()[:35])
-    assert f"\n\n{headline}\n\n" in (ROOT / "docs" / "results.md").read_text()
-
-
-def test_the_pages_give_the_measured_seconds_beside_the_computed_minutes() -> None:
-    runs = store.read(report.KEPT)
-    pages = ROOT / "docs" / "results.md", ROOT / "benchmarks" / "README.md"
-    text = " ".join(word for page in pages for word in page.read_text().split())
-
-    def seconds(method: str, **job: object) -> int:
-        (run,) = (
-            each
-            for each in store.select(runs, method=method, **job)
-            if "exact" not in each["flags"]
-        )
-        return round(run["seconds"])
-
-    def both(seed: int) -> list[int]:
-        methods = "controlled_streaming", "PowerSGD"
-        return [seconds(each, task="gpt", mbit=45, seed=seed) for each in methods]
-
-    assert "streaming took {} seconds and PowerSGD's {},".format(*both(2)) in text
-    assert "they took {} and {}.".format(*both(0)) in text
-    race = "ResNet-50, horovodrun, 80 Mbit/s"
-    local, streamed = (seconds(each, race=race) for each in ("local_sgd", "controlled_streaming"))
-    assert f"took {local} seconds and streaming's {streamed}," in text
 
 
 def test_the_examples_give_the_range_of_streamings_bytes() -> None:

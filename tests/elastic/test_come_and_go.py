@@ -111,7 +111,7 @@ def test_the_ranks_of_a_node_are_one_worker(site: Site) -> None:
 
 def wait_for_newcomer(training: Training) -> None:
     """Stand still until a node asks to join, so that the next vote admits it."""
-    membership = training.optimizer._keeper.workers._job.membership
+    membership = training.optimizer._worker.collectives._job.membership
     while not (view := membership.view) or not view.asking("join"):
         time.sleep(0.02)
 
@@ -207,7 +207,7 @@ def test_who_comes_after_the_end_is_rejected(site: Site) -> None:
 
 def kill_store_and_save(node: Node, pid: int) -> None:
     training, saves = Training(co.local_sgd(4)), node.folder / "saves"
-    optimizer, job = training.optimizer, training.optimizer._keeper.workers._job
+    optimizer, job = training.optimizer, training.optimizer._worker.collectives._job
     if checkpoint.latest(saves):
         training.scheduler.load_state_dict(checkpoint.load(saves, training.model, optimizer))
     try:

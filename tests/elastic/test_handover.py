@@ -19,8 +19,8 @@ from torch import Tensor
 import consensus_opt as co
 from benchmarks.elastic.nodes import Node, Site
 from consensus_opt.elastic import chain, handover, transfer
+from consensus_opt.elastic.collectives import ElasticCollectives
 from consensus_opt.elastic.transport import MemberTransport
-from consensus_opt.elastic.workers import ElasticWorkers
 from tests.elastic.test_come_and_go import check_states, end_silence, wait_for
 from tests.elastic.training import SILENCE, Training, checksum, join_group, until_told
 
@@ -77,8 +77,12 @@ def summary(state: Any) -> tuple[str, int]:
 
 def watch_handovers(node: Node, training: Training, notes: Notes) -> None:
     """Report the state after each handover, and all that its messages between nodes have moved."""
-    hand_over, start, post = ElasticWorkers._hand_over, MemberTransport._start, MemberTransport.post
-    job, seen = training.optimizer._keeper.workers._job, {}
+    hand_over, start, post = (
+        ElasticCollectives._hand_over,
+        MemberTransport._start,
+        MemberTransport.post,
+    )
+    job, seen = training.optimizer._worker.collectives._job, {}
 
     def count_post(transport: MemberTransport, sends: Any, receives: Any) -> Any:
         if seen:
@@ -91,7 +95,7 @@ def watch_handovers(node: Node, training: Training, notes: Notes) -> None:
             seen["collective"].append(like.nbytes)
         return start(transport, like, *rest, **kind)
 
-    def watched(workers: ElasticWorkers, *arguments: Any, **options: Any) -> bool:
+    def watched(workers: ElasticCollectives, *arguments: Any, **options: Any) -> bool:
         seen.update(sent=[], received=[], collective=[])
         counts = hand_over(workers, *arguments, **options)
         moved = {name: seen.pop(name) for name in list(seen)}
@@ -102,7 +106,7 @@ def watch_handovers(node: Node, training: Training, notes: Notes) -> None:
         node.say("handover", counts=counts, bits=bits, bytes=size, **place, **moved)
         return counts
 
-    ElasticWorkers._hand_over = watched
+    ElasticCollectives._hand_over = watched
     MemberTransport.post, MemberTransport._start = count_post, count_collective
 
 
@@ -114,7 +118,7 @@ def train(node: Node, ranks: int, newcomers: int, least: int, prepare: Any) -> N
     replica_size = ranks if ranks > 1 else None
     training = Training(co.local_sgd(2), node.number, WIDTH, replica_size=replica_size)
     optimizer, notes = training.optimizer, Notes()
-    job = optimizer._keeper.workers._job
+    job = optimizer._worker.collectives._job
     watch_handovers(node, training, notes)
     if prepare:
         prepare()

@@ -16,14 +16,14 @@ import torch
 
 import consensus_opt as co
 from consensus_opt import methods, topology
-from consensus_opt.integrations.autopatch import block
+from consensus_opt.engines.deepspeed import block
 from consensus_opt.integrations.from_json import method_from_json
-from consensus_opt.integrations.from_json.sinks import open_sinks
 from consensus_opt.methods.description.calls import RECIPES
 from consensus_opt.methods.description.validation import COMPONENTS
 from consensus_opt.methods.recipes import Options
 from consensus_opt.methods.schedules import Constant, CosineUp, Linear, LrPower
 from consensus_opt.topology import FromGraph, FromMatrix, Torus
+from consensus_opt.worker.log.sinks import open_sinks
 
 MATRIX = [[0.75, 0.25], [0.25, 0.75]]
 PAIRS = {

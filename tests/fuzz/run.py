@@ -386,7 +386,7 @@ class Run:
     def _go_on_with(self, model: Odd, optimizer: ConsensusOptimizer) -> None:
         self.model, self.optimizer = model, optimizer
         self.workers.replace(list(model.weights))
-        self.optimizer._keeper.monitor.sinks = tuple(self.sinks)  # telemetry is not copied
+        self.optimizer._worker.monitor.sinks = tuple(self.sinks)  # telemetry is not copied
 
     def _add(self, spec: Spec) -> None:
         p = spec.make(self.n, 100 + len(self.parameters), [])

@@ -50,7 +50,7 @@ class StreamingRun(Run):
         self.peak_lr = max(self.peak_lr, self.lr)
         self._note_spread()
         self.at_update = None
-        self.measured = self.optimizer._keeper.state.normalizes
+        self.measured = self.optimizer._worker.state.normalizes
         with self.optimizer.inner.register_step_pre_hook(self._note_update):
             super()._take_step(scale, skip)
         self.sent, self.arrived = self._rows(), None

@@ -173,7 +173,7 @@ def control_measures_only_the_local_steps(rank: int) -> None:
     for step in range(STEPS):
         train(ddp, optimizer, steps=range(step, step + 1))
         if hidden(optimizer).method.steering:  # it learns of an update in the step after it
-            assert bool(hidden(optimizer)._keeper.state.steering.motion.weight) == (step >= 2)
+            assert bool(hidden(optimizer)._worker.state.steering.motion.weight) == (step >= 2)
 
 
 @CHECKS.add
@@ -460,8 +460,8 @@ def with_our_lines(method: str) -> Tensor:
     loss_of(ddp, 0).backward()
     settings = {"replica_size": SIZES[method], "total_steps": STEPS, "broadcast": False}
     optimizer = ConsensusOptimizer(adam(ddp), read_method(method), model=ddp, **settings)
-    optimizer._keeper.context.diagnostics.watch(None)
-    optimizer._keeper.expect_averaged_gradients()
+    optimizer._worker.context.diagnostics.watch(None)
+    optimizer._worker.expect_averaged_gradients()
     optimizer.step()
     train(ddp, optimizer, steps=range(1, STEPS))
     optimizer.synchronize()

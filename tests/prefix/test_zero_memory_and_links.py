@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from consensus_opt import auto, dppf, quantized_gradients
-from consensus_opt.integrations.deepspeed.checkpoints.identical_files import link_to_worker_0
+from consensus_opt.engines.deepspeed.checkpoints.identical_files import link_to_worker_0
 from consensus_opt.prefix.deepspeed.memory import Memory, TrainingState, choose
 
 NAME = "mp_rank_00_model_states.pt"

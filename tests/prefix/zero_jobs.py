@@ -309,7 +309,7 @@ def dppf() -> None:
 
 def compare_with_twin(setup: Setup, **options: Any) -> None:
     """The model holds the mean of the latest round, and trains as one that the prefix ignores."""
-    from consensus_opt.integrations.autopatch import block
+    from consensus_opt.engines.deepspeed import block
 
     engine = make(setup)
     with patch.object(block, "handler", None):

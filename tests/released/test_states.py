@@ -19,7 +19,6 @@ import torch.distributed as dist
 from torch import Tensor
 
 from benchmarks.common.unscaled import without_column_scales
-from benchmarks.quality.released_rule import capped_rate, released_rule
 from consensus_opt import (
     ConsensusOptimizer,
     QuantizedState,
@@ -31,6 +30,7 @@ from consensus_opt import (
 from consensus_opt.methods.motion import Motion
 from tests.released import states
 from tests.released.bases import released_bases
+from tests.support.earlier_rules import capped_rate, released_rule
 from tests.support.harness import run_ranks
 from tests.support.launchers import launch, report
 from tests.support.problems import same

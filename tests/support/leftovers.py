@@ -38,9 +38,9 @@ def assert_twenty_changes_leave_nothing(
         optimizer.set_method(local_sgd(100))
         before = footprint(model, optimizer)
         for method in methods * 4:
-            keeper = weakref.ref(optimizer._keeper)
+            worker = weakref.ref(optimizer._worker)
             optimizer.set_method(method)
-            assert keeper() is None, method
+            assert worker() is None, method
             step()
             step()
         deadline = time.monotonic() + 30  # a thread may outlive the call that has ended it

@@ -53,7 +53,7 @@ def counts_negotiations_as_waiting(wrap: Wrap, rank: int) -> None:
         gathers.append(values)
         return real(transport, values)
 
-    optimizer._keeper.monitor.sinks = [records.append]
+    optimizer._worker.monitor.sinks = [records.append]
     clock = SimpleNamespace(perf_counter=lambda: len(gathers), monotonic=time.monotonic)
     with (
         mock.patch.object(BackendTransport, "gather", gather),

@@ -8,10 +8,10 @@ import torch
 
 from consensus_opt import ConsensusOptimizer, Method
 from consensus_opt.backends.route import Route
+from consensus_opt.engines.deepspeed.gradients import PARTITIONS, ZeROAverager
 from consensus_opt.gradient_sync.buckets import HookedAverager
 from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.layout import Gradient
-from consensus_opt.integrations.deepspeed.gradients import PARTITIONS, ZeROAverager
 from consensus_opt.transports import Transport
 from consensus_opt.worker.engine import ReducingEngine
 from tests.support.simulated_gpu.cluster import Cluster, model_and_optimizer

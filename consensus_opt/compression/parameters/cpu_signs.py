@@ -87,11 +87,11 @@ class CpuOperations(Operations):
         own: Tensor,
         theirs: Tensor,
         factors: MeanFactors,
-        gate: Tensor | None,
+        may_apply: Tensor | None,
     ) -> None:
-        is_exact = gate is None and factors.strength in _EXACT_STRENGTHS
+        is_exact = may_apply is None and factors.strength in _EXACT_STRENGTHS
         if not (is_exact and self._can_work_in_place(chunk, reference, own, theirs)):
-            super()._apply_chunk(chunk, reference, own, theirs, factors, gate)
+            super()._apply_chunk(chunk, reference, own, theirs, factors, may_apply)
             return
         is_pair = self.blocks.group == 1
         numbers = is_pair, *map(float, factors), len(reference), chunk.bits

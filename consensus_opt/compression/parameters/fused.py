@@ -92,10 +92,12 @@ class FusedOperations(Operations):
         message: Tensor,
         received: Tensor,
         factors: MeanFactors,
-        gate: Tensor | None,
+        may_apply: Tensor | None,
     ) -> None:
         numbers = {name: float(value) for name, value in factors._asdict().items()}
-        self._apply("apply_mean", received, gate, reference=reference, message=message, **numbers)
+        self._apply(
+            "apply_mean", received, may_apply, reference=reference, message=message, **numbers
+        )
 
     def apply_gossip(
         self,
@@ -105,12 +107,12 @@ class FusedOperations(Operations):
         weights: Sequence[Sequence[float]],
         correction: Tensor,
         strength: float,
-        gate: Tensor | None,
+        may_apply: Tensor | None,
     ) -> None:
         self._apply(
             "apply_gossip",
             received,
-            gate,
+            may_apply,
             reference=reference,
             message=message,
             senders=len(weights),
@@ -119,7 +121,7 @@ class FusedOperations(Operations):
             strength=float(strength),
         )
 
-    def _apply(self, name: str, received: Tensor, gate: Tensor | None, **others: Any) -> None:
+    def _apply(self, name: str, received: Tensor, may_apply: Tensor | None, **others: Any) -> None:
         device = received.device
         self._launch(
             name,
@@ -128,7 +130,9 @@ class FusedOperations(Operations):
             lengths=self.blocks.lengths,
             received=received,
             stride=received.stride(0) // BLOCK_BYTES,
-            gate=_constant((True,), device, torch.bool) if gate is None else gate.to(device),
+            may_apply=_constant((True,), device, torch.bool)
+            if may_apply is None
+            else may_apply.to(device),
             **others,
         )
         torch.autograd.graph.increment_version(self.blocks.x.rows)  # as an operation in place does

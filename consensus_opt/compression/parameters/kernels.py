@@ -275,7 +275,7 @@ def apply_mean(
     stride,
     advance,
     strength,
-    gate,
+    may_apply,
     ROWS: tl.constexpr,
 ):
     """Move r and x by the mean of all workers."""
@@ -289,7 +289,7 @@ def apply_mean(
         mean += own
     at = _values(reference, blocks)
     tl.store(at, tl.load(at, exists[:, None], 0.0) + mean * advance, exists[:, None])
-    _add(addresses, lengths, blocks, exists, change * tl.load(gate).to(tl.float32) * strength)
+    _add(addresses, lengths, blocks, exists, change * tl.load(may_apply).to(tl.float32) * strength)
 
 
 @_kernel
@@ -307,7 +307,7 @@ def apply_gossip(
     weights,
     correction,
     strength,
-    gate,
+    may_apply,
     ROWS: tl.constexpr,
 ):
     """Move r by this worker's message, c by the neighbours', and x by c."""
@@ -320,4 +320,4 @@ def apply_gossip(
     tl.store(_values(correction, blocks), change, exists[:, None])
     at = _values(reference, blocks)
     tl.store(at, tl.load(at, exists[:, None], 0.0) + own, exists[:, None])
-    _add(addresses, lengths, blocks, exists, change * tl.load(gate).to(tl.float32) * strength)
+    _add(addresses, lengths, blocks, exists, change * tl.load(may_apply).to(tl.float32) * strength)

@@ -117,12 +117,12 @@ class LowRank(OneBit):
         yield from super().exchange()
 
     @without_autocast()
-    def apply(self, x: Buckets, strength: float, gate: Tensor | None) -> None:
+    def apply(self, x: Buckets, strength: float, may_apply: Tensor | None) -> None:
         sent, self._round = self._round, None
         if sent is None:
-            super().apply(x, strength, gate)
+            super().apply(x, strength, may_apply)
         elif self._state:
-            self._means = sent.apply(self._model_of(x, sent.blocks.group), strength, gate)
+            self._means = sent.apply(self._model_of(x, sent.blocks.group), strength, may_apply)
             self._rank = sent.rank
         self.transfers = []
 
@@ -174,15 +174,15 @@ class _Round:
             self.signs.append(OneBit().begin(model.others, copy, model.residual))
             self.signs[1].encode(transport, model.others.x, split.part_of_others(part), None)
 
-    def apply(self, model: _Model, strength: float, gate: Tensor | None) -> Tensor:
+    def apply(self, model: _Model, strength: float, may_apply: Tensor | None) -> Tensor:
         """Move the reference and the parameters, and return the mean factors in int8."""
         for signs in self.signs[1:]:
-            signs.apply(model.others.x, strength, gate)
+            signs.apply(model.others.x, strength, may_apply)
             torch._foreach_copy_(model.other_references, self._other_references)
         torch._foreach_zero_(self._factors)
         self.signs[0].apply(self.blocks.x, 1.0, None)  # the factors now hold ``mean - own``
         means = model.split.joined(self._mean[(0,) * len(model.split.x.batch)], self.rank)
-        pull = self._pull * strength if gate is None else gate * (self._pull * strength)
+        pull = self._pull * strength if may_apply is None else may_apply * (self._pull * strength)
         kept: list[Tensor] = []
         for i, batch in enumerate(model.split.batches):
             mean, change = means[i], self._factors[i]

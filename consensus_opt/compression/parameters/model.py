@@ -9,7 +9,7 @@ from torch import Tensor
 from consensus_opt.compression.parameters.plain import Part
 from consensus_opt.topology.mixing_matrix import MixingMatrix
 from consensus_opt.transports.buckets import Buckets
-from consensus_opt.transports.gates import common_gate
+from consensus_opt.transports.flags import true_on_all_ranks
 from consensus_opt.transports.transport import Pending, Transport
 
 Runs = Sequence[tuple[int, int, int]]
@@ -37,7 +37,7 @@ class Probe(NamedTuple):
 class ModelCompressor(ABC):
     """Encodes any parts of the model from the parameters' own memory, and decodes into it.
 
-    A round calls ``encode``, ``exchange`` in the background, ``gather_with_gate`` and ``apply``.
+    A round calls ``encode``, ``exchange`` in the background, ``gather_in_node`` and ``apply``.
     Only ``apply`` changes the state, so a round in flight can be dropped or repeated.
 
     Attributes:
@@ -91,15 +91,15 @@ class ModelCompressor(ABC):
     def exchange(self) -> Iterator[Pending]:
         """Start the new messages, and yield those that this round applies."""
 
-    def gather_with_gate(
-        self, transport: Transport, x: Buckets, gate: Tensor | None
+    def gather_in_node(
+        self, transport: Transport, x: Buckets, may_apply: Tensor | None
     ) -> Tensor | None:
-        """Complete those messages on all ranks of a worker, and return the ranks' common gate."""
-        return common_gate(transport.levels()[:-1], gate, x.device)
+        """Complete those messages on all ranks of a worker; tell whether all may apply them."""
+        return true_on_all_ranks(transport.levels()[:-1], may_apply, x.device)
 
     @abstractmethod
-    def apply(self, x: Buckets, strength: float, gate: Tensor | None) -> None:
-        """Move the reference, and the parameters by ``strength * gate`` times their change."""
+    def apply(self, x: Buckets, strength: float, may_apply: Tensor | None) -> None:
+        """Move the reference, and the parameters by ``strength * may_apply`` times their change."""
 
     @abstractmethod
     def in_flight(self) -> list[tuple[Part, bool]]:

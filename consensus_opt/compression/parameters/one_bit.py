@@ -176,18 +176,18 @@ class OneBit(ModelCompressor):
             yield from Transfer.start(transfer)
         yield from (transfer.last for transfer in self._due())
 
-    def gather_with_gate(
-        self, transport: Transport, x: Buckets, gate: Tensor | None
+    def gather_in_node(
+        self, transport: Transport, x: Buckets, may_apply: Tensor | None
     ) -> Tensor | None:
         for transfer in self._due():
-            gate = transfer.gather_in_node(gate)
-        return gate
+            may_apply = transfer.gather_in_node(may_apply)
+        return may_apply
 
-    def apply(self, x: Buckets, strength: float, gate: Tensor | None) -> None:
+    def apply(self, x: Buckets, strength: float, may_apply: Tensor | None) -> None:
         for transfer in self._due() if self._state else ():
             if (blocks := transfer.operations.blocks).x is not x:  # the parameters have moved
                 transfer.operations = operations_for(Blocks(x, blocks.group), transfer.part)
-            transfer.apply(self._state[0], strength, gate)
+            transfer.apply(self._state[0], strength, may_apply)
         self._saved = []
         self._earlier = self.transfers = [each for each in self.transfers if not each.is_due]
         for transfer in self._earlier:
@@ -213,8 +213,8 @@ class OneBit(ModelCompressor):
         temporary.encode(transport, x, Part(is_awaited=True, bits=bits), None)
         for pending in temporary.exchange():
             pending.wait()
-        temporary.gather_with_gate(transport, x, None)
-        temporary.apply(x, strength=0.0, gate=None)
+        temporary.gather_in_node(transport, x, None)
+        temporary.apply(x, strength=0.0, may_apply=None)
         return blocks.rows(mean)
 
 

@@ -40,7 +40,7 @@ class Operations:
     """Makes and applies the messages of a part, chunk by chunk.
 
     A ``message`` has the shape ``batch + (rows, BLOCK_BYTES)``, and what was ``received`` has an
-    axis for its senders before the rows. A ``gate`` that holds False leaves x as it is.
+    axis for its senders before the rows. A ``may_apply`` that holds False leaves x as it is.
     """
 
     # A subclass replaces these by the CPU kernels.
@@ -101,7 +101,7 @@ class Operations:
         message: Tensor,
         received: Tensor,
         factors: MeanFactors,
-        gate: Tensor | None,
+        may_apply: Tensor | None,
     ) -> None:
         """Move r and x by the means that the owners of each group's blocks have sent.
 
@@ -112,7 +112,7 @@ class Operations:
             by_owner = received[..., self._rows(chunk, chunk.bits), :]
             own = message[..., chunk.sent, :]
             theirs = by_owner.transpose(-2, -3).flatten(-3, -2)
-            self._apply_chunk(chunk, reference[..., chunk.at, :], own, theirs, factors, gate)
+            self._apply_chunk(chunk, reference[..., chunk.at, :], own, theirs, factors, may_apply)
 
     def _apply_chunk(
         self,
@@ -121,12 +121,14 @@ class Operations:
         own: Tensor,
         theirs: Tensor,
         factors: MeanFactors,
-        gate: Tensor | None,
+        may_apply: Tensor | None,
     ) -> None:
         """Apply one chunk, given its rows of the reference and of both messages."""
         is_pair = self.blocks.group == 1
         change = self._advance(reference, own, theirs, is_pair, factors.advance)
-        self.blocks.add(chunk, change if gate is None else change * gate, factors.strength)
+        self.blocks.add(
+            chunk, change if may_apply is None else change * may_apply, factors.strength
+        )
 
     def apply_gossip(
         self,
@@ -136,7 +138,7 @@ class Operations:
         weights: Sequence[Sequence[float]],
         correction: Tensor,
         strength: float,
-        gate: Tensor | None,
+        may_apply: Tensor | None,
     ) -> None:
         """Move r by the message, c by what was received, and x by c.
 
@@ -150,7 +152,7 @@ class Operations:
                 correction[..., chunk.at, :].add_(theirs.sub_(own).mul_(weight))
             reference[..., chunk.at, :].add_(own)
             change = correction[..., chunk.at, :]
-            self.blocks.add(chunk, change if gate is None else change * gate, strength)
+            self.blocks.add(chunk, change if may_apply is None else change * may_apply, strength)
 
     def _rows(self, chunk: Chunk, bits: int) -> slice:
         """Return the rows of a chunk's first bits among those of one owner."""

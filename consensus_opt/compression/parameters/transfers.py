@@ -18,7 +18,7 @@ from consensus_opt.compression.parameters.operations import MeanFactors, Operati
 from consensus_opt.compression.parameters.plain import Part, all_to_all, post
 from consensus_opt.compression.parameters.signs import BLOCK, BLOCK_BYTES
 from consensus_opt.topology.mixing_matrix import MixingMatrix
-from consensus_opt.transports.gates import all_open
+from consensus_opt.transports.flags import all_true
 from consensus_opt.transports.transport import Done, Pending, Then, Transport
 
 _ALIGNMENT = 16
@@ -103,13 +103,13 @@ class Transfer(ABC):
 
         return Then(self._post(_Phase(sent, received, first.is_last)), hand_out)
 
-    def gather_in_node(self, gate: Tensor | None) -> Tensor | None:
-        """Complete the message and what has arrived on all ranks of this worker; return their gate.
+    def gather_in_node(self, may_apply: Tensor | None) -> Tensor | None:
+        """Complete the messages on all ranks of this worker; tell whether all may apply them.
 
         Ranks that differ in the last bit make different messages. All have to apply the one that
         was sent, or the workers' references would drift apart.
         """
-        return self._shards.all_gather(gate) if self.operations.rows else gate
+        return self._shards.all_gather(may_apply) if self.operations.rows else may_apply
 
     def _factors(self, share: float, strength: float) -> MeanFactors:
         """Return the factors for an all-reduce whose result times ``share`` is the mean."""
@@ -134,8 +134,8 @@ class Transfer(ABC):
         """Start the message of a phase."""
 
     @abstractmethod
-    def apply(self, reference: Tensor, strength: float, gate: Tensor | None) -> None:
-        """Update the state, and the parameters by ``strength * gate`` times their change."""
+    def apply(self, reference: Tensor, strength: float, may_apply: Tensor | None) -> None:
+        """Update the state, and the parameters by ``strength * may_apply`` times their change."""
 
 
 class Swap(Transfer):
@@ -172,10 +172,10 @@ class Swap(Transfer):
         receives = [(peers[0][0], result) for peers, result in incoming]
         return post(across, sends, receives)
 
-    def apply(self, reference: Tensor, strength: float, gate: Tensor | None) -> None:
+    def apply(self, reference: Tensor, strength: float, may_apply: Tensor | None) -> None:
         received = self._received if self._peers else self.message.unsqueeze(-3)
         factors = self._factors(0.5, strength)
-        self.operations.apply_mean(reference, self.message, received, factors, gate)
+        self.operations.apply_mean(reference, self.message, received, factors, may_apply)
 
 
 class NeighbourSwap(Swap):
@@ -189,11 +189,11 @@ class NeighbourSwap(Swap):
     def _sends(self, rank: int) -> Sequence[int]:
         return self.mixing.sends(rank)
 
-    def apply(self, reference: Tensor, strength: float, gate: Tensor | None) -> None:
+    def apply(self, reference: Tensor, strength: float, may_apply: Tensor | None) -> None:
         weights = [[weight for _, weight in peers] for peers in self._peers]
         strength *= self.part.pull
         self.operations.apply_gossip(
-            reference, self.message, self._received, weights, self.state, strength, gate
+            reference, self.message, self._received, weights, self.state, strength, may_apply
         )
 
 
@@ -235,16 +235,16 @@ class ShardedMean(Transfer):
     def _post(self, phase: _Phase) -> Pending:
         return all_to_all(self.transport.levels()[-1], phase.sent, *phase.received)
 
-    def apply(self, reference: Tensor, strength: float, gate: Tensor | None) -> None:
+    def apply(self, reference: Tensor, strength: float, may_apply: Tensor | None) -> None:
         self.operations.keep(self._residual, self.state)
         factors = self._factors(1.0, strength)
-        self.operations.apply_mean(reference, self.message, self._received, factors, gate)
+        self.operations.apply_mean(reference, self.message, self._received, factors, may_apply)
 
 
 class _ShardsOfNode:
     """One aligned buffer with each rank's shards of some flat tensors, for a single all-gather.
 
-    Each rank's gate follows its shards.
+    Each rank's flag ``may_apply`` follows its shards.
 
     Attributes:
         own: This rank's shards: a copy of the first tensor's, and space for the others. If a worker
@@ -267,20 +267,20 @@ class _ShardsOfNode:
             sizes += [n for shard in shards for n in (shard.numel(), width - shard.numel())]
             sizes[-1] += _ALIGNMENT
         self._places = self._buffer.split_with_sizes(sizes)[::2]
-        self._gates = self._buffer.view(torch.bool).view(ranks, -1)[:, -1]
-        self._own_gate = self._gates[inside[0].rank]
+        self._flags = self._buffer.view(torch.bool).view(ranks, -1)[:, -1]
+        self._own_flag = self._flags[inside[0].rank]
         first = inside[0].rank * len(tensors)
         self.own = self._places[first : first + len(tensors)]
         self.own[0].copy_(self._shards[first])
 
-    def all_gather(self, gate: Tensor | None) -> Tensor | None:
-        """Fill the tensors with the shards of all ranks, and return the ranks' common gate."""
+    def all_gather(self, may_apply: Tensor | None) -> Tensor | None:
+        """Fill the tensors with the shards of all ranks, and tell whether all may apply them."""
         if not self._shards:
-            return gate
-        if gate is None:
-            self._own_gate.fill_(True)
+            return may_apply
+        if may_apply is None:
+            self._own_flag.fill_(True)
         else:
-            self._own_gate.copy_(gate)
+            self._own_flag.copy_(may_apply)
         self._transport.put_together(self._buffer)
         torch._foreach_copy_(self._shards, self._places)
-        return all_open(self._gates)
+        return all_true(self._flags)

@@ -12,8 +12,9 @@ from collections.abc import Callable
 from typing import Any
 from warnings import warn
 
-from consensus_opt.integrations.autopatch import block
+from consensus_opt.engines.deepspeed import block
 from consensus_opt.patching import after_import, rebind, wrap
+lazy from consensus_opt.engines.deepspeed.start import start
 
 
 def read_block(arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
@@ -24,8 +25,6 @@ def read_block(arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
         config = {}
     if config.get(block.BLOCK) is None:
         return plain()
-    from consensus_opt.integrations.deepspeed import start
-
     return start(arguments)
 
 

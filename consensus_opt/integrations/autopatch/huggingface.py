@@ -9,7 +9,7 @@ import sys
 from typing import Any
 from warnings import warn
 
-from consensus_opt.integrations.autopatch.block import BLOCK, deepspeed_config
+from consensus_opt.engines.deepspeed.block import BLOCK, deepspeed_config
 from consensus_opt.patching import after_import, require, wrap
 
 

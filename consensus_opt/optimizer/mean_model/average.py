@@ -27,15 +27,17 @@ from consensus_opt.optimizer.mean_model.estimate import write_estimates
 from consensus_opt.optimizer.mean_model.modes import Adapters, Modes
 from consensus_opt.optimizer.mean_model.snapshot import Snapshot, make_writable
 from consensus_opt.optimizer.mean_model.writes import MeanModelWatch
+from consensus_opt.optimizer.views import Workers
 from consensus_opt.patching import patched
-from consensus_opt.rounds.agreement.alignment import differing, layouts
 from consensus_opt.rounds.extensions.optimizer_state import averaged_state
-from consensus_opt.rounds.keeper import Keeper
+from consensus_opt.rounds.monitoring.unaveraged import warn_of_learning
 from consensus_opt.transports.pipeline import Pipeline, broadcast
 from consensus_opt.transports.tensors import distinct, has_mean
 from consensus_opt.transports.transport import Transport
+from consensus_opt.worker.alignment import differing, layouts
 from consensus_opt.worker.handshake import Call, common
 from consensus_opt.worker.parameters import Named
+from consensus_opt.worker.worker import Worker
 
 
 class MeanModel:
@@ -56,16 +58,20 @@ class MeanModel:
 
     _may_estimate = True
 
-    def __init__(self, inner: Any, keeper: Keeper) -> None:
+    def __init__(self, inner: Any, workers: Workers) -> None:
         self._inner = inner
-        self.keeper = keeper
-        self.models = keeper.context.inventory.models
+        self._workers = workers
+        self.models = workers.context.inventory.models
         self.has_modes = all(callable(getattr(inner, mode, None)) for mode in ("train", "eval"))
         self.in_place: Buffers | None = None
         self._evaluation = ExitStack()
         self.around: Callable[[bool], AbstractContextManager[Any]] = nullcontext
         self.other_buffers: Literal["mean", "rank 0", "local"] = "mean"
         self.set_aside: Callable[[], Mapping[int, Tensor]] = dict
+
+    @property
+    def _worker(self) -> Worker:
+        return self._workers.own
 
     def exactly(self) -> AbstractContextManager[None]:
         """Return a block in which the mean is formed in full precision, whatever the method."""
@@ -95,10 +101,11 @@ class MeanModel:
         """
         layers = (*model.modules() for model in self.models)
         has_statistics = (getattr(layer, "track_running_stats", False) for layer in layers)
-        return self.has_modes and self.keeper.are_identical and not any(has_statistics)
+        return self.has_modes and self._worker.are_identical and not any(has_statistics)
 
     def train(self) -> None:
-        self.keeper.monitor.saves.stop()  # this script knows of the mean model
+        if (rounds := self._workers.rounds) is not None:
+            rounds.round_monitor.saves.stop()  # this script knows of the mean model
         self._evaluation.close()
         if self.in_place is None and self.has_modes:
             self._inner.train()
@@ -119,12 +126,12 @@ class MeanModel:
             self._enter(buffers, own, warns)
 
         with entered:
-            self.keeper.workers.atomically(put, lambda: own.close)
+            self._worker.collectives.atomically(put, lambda: own.close)
             stack.enter_context(entered.pop_all())
 
     def _enter(self, buffers: Buffers, stack: ExitStack, warns: bool) -> None:
         modes = Modes(self.models)
-        context = self.keeper.context
+        context = self._worker.context
         at_first = Snapshot([], modes.written)
         adapters = Adapters(self.models)
         with ExitStack() as undo:
@@ -147,7 +154,7 @@ class MeanModel:
             if modes.modules:  # their eval() may have put in other weights, such as an EMA
                 self._average_again()
             stack.callback(undo.pop_all().close)
-        self.keeper.monitor.log.note_mean_model()
+        self._worker.monitor.log.note_mean_model()
 
     def synchronize(self, buffers: Buffers, may_estimate: bool = False) -> None:
         """Set all workers to the mean; it ``may_estimate`` that if the method allows it."""
@@ -158,12 +165,13 @@ class MeanModel:
             self._replace(buffers, may_estimate)
 
         with self.around(True):
-            self.keeper.workers.atomically(replace, self._savepoint)
+            self._worker.collectives.atomically(replace, self._savepoint)
 
     def _savepoint(self) -> Callable[[], None]:
         """Copy what ``synchronize()`` overwrites, and return what restores it."""
-        if self.keeper.context.method.delay:
-            self.keeper.apply_flight()
+        rounds = self._workers.rounds
+        if rounds is not None and rounds.context.method.delay:
+            rounds.apply_pending()
         return Snapshot(self.models, [*self._trained(), *self._untrained().values()]).restore
 
     def distances(self) -> dict[int, float]:
@@ -185,36 +193,36 @@ class MeanModel:
 
     def _handshake(self, call: Call, buffers: Buffers = "average") -> None:
         """Apply a delayed round that is still in flight, and compare the ranks."""
-        context = self.keeper.context
+        context = self._worker.context
         if buffers != "average":
             context.check_outside_join(f"buffers={buffers!r}")
         check_buffers(buffers, self.models)
-        if context.method.delay:
-            self.keeper.begin_call()
-            self.keeper.apply_flight()
+        self._workers.apply_delayed_round()
         with context.guard.hold():
             untrained = self._frozen() if call is Call.DISTANCE else self._untrained()
             policy = {"buffers": buffers if isinstance(buffers, str) else "Recompute"}
-            self.keeper.checks.before_call(
+            self._worker.checks.before_call(
                 call, layouts(context, "untrained parameter", untrained) | policy
             )
 
     def _replace(self, buffers: Buffers, may_estimate: bool = False) -> None:
-        with self.keeper.writing(), Modes(self.models).training():
+        rounds = self._workers.rounds
+        with rounds.writing() if rounds else nullcontext(), Modes(self.models).training():
             make_writable(self.models)
             self._average(buffers, may_estimate)
-            self.keeper.drop_flight()
+            if rounds is not None:
+                rounds.drop_pending()
             self.recompute(buffers)
-        self.keeper.monitor.log.note_mean_model()
+        self._worker.monitor.log.note_mean_model()
 
     def recompute(self, buffers: Buffers) -> None:
         """Give BatchNorm the statistics of the current parameters, if ``buffers`` asks for it."""
         if isinstance(buffers, Recompute):
             for model in self.models:
-                buffers.run(model, self.keeper.context.transport)
+                buffers.run(model, self._worker.context.transport)
 
     def _measure(self) -> dict[int, float]:
-        context = self.keeper.context
+        context = self._worker.context
         with context.guard.hold():
             parameters = self._parameters(self._frozen())
             measured = means.distances(context, parameters)
@@ -224,16 +232,16 @@ class MeanModel:
         if sys.is_finalizing():  # a block that was never left ends with Python
             return
         modes.restore(in_training.restore, at_first.restore)
-        self.keeper.context.refresh()
+        self._worker.context.refresh()
 
     # ------------------------------------------------------------------ what is averaged
 
     def _trained(self) -> list[Tensor]:
-        return self.keeper.context.trained(self.keeper.state.moved)
+        return self._worker.context.trained(self._worker.state.moved)
 
     def _frozen(self) -> Named:
         """Return the optimizer's parameters that rounds leave out."""
-        context = self.keeper.context
+        context = self._worker.context
         trained = set(map(id, self._trained()))
         context.engine.refresh()  # modules may hold copies derived from the parameters
         found = context.inventory.shared().items()
@@ -241,7 +249,7 @@ class MeanModel:
 
     def _untrained(self) -> Named:
         """Return the tensors that the mean model averages like parameters, and rounds do not."""
-        context = self.keeper.context
+        context = self._worker.context
         found = self._frozen()
         if self.has_modes:  # what it evaluates is made from parameters and state
             state = [*each for each in averaged_state(context.engine.state, self._trained())]
@@ -251,9 +259,9 @@ class MeanModel:
 
     def _parameters(self, untrained: Named) -> list[Tensor]:
         """Return the trained parameters and the others, as far as workers differ; collective."""
-        levels = self.keeper.context.transport.levels()
+        levels = self._worker.context.transport.levels()
         found = [untrained[name] for name in common(levels, untrained)] if untrained else []
-        return differing([*self._trained(), *found], levels, self.keeper.context.shards)
+        return differing([*self._trained(), *found], levels, self._worker.context.shards)
 
     @torch.no_grad()
     def _average(
@@ -263,14 +271,15 @@ class MeanModel:
 
         Every rank of a sharded replica has its own shard of the parameters, and all buffers.
         """
-        context = self.keeper.context
+        context = self._worker.context
+        rounds = self._workers.rounds
         ranks = [*context.transport.levels(), context.shards]
         with context.guard.hold():
             parameters = self._parameters(self._untrained())
             if snapshot is not None:
-                snapshot.add([*self.keeper.own_parameters(), *parameters])
-            if parameters and may_estimate and not context.method.exact_mean:
-                estimated = write_estimates(self.keeper)
+                snapshot.add([*(self._trained() if rounds else ()), *parameters])
+            if rounds and parameters and may_estimate and not context.method.exact_mean:
+                estimated = write_estimates(rounds)
                 parameters = [each for each in parameters if id(each) not in estimated]
             self._mean(parameters, [context.transport])
             found = common_buffers(context, ranks) if buffers != "local" else []
@@ -279,8 +288,8 @@ class MeanModel:
                 found = [each for each in found if id(each) not in others]
             unequal = differing(found, ranks, context.shards)
             unequal = without_nan(context, unequal, ranks)
-            if self.keeper.state.clock and not others:
-                self.keeper.warn_of_learning(unequal)
+            if rounds and rounds.state.clock and not others:
+                warn_of_learning(rounds.context, unequal)
             of_worker_0 = without_mean(unequal, ranks)
             of_worker_0 |= {id(each): each for each in unequal if id(each) in others}
             self._mean([b for b in unequal if id(b) not in of_worker_0], ranks)
@@ -292,7 +301,7 @@ class MeanModel:
 
     @torch.no_grad()
     def _average_again(self) -> None:
-        context = self.keeper.context
+        context = self._worker.context
         with context.guard.hold():
             unequal = differing(self._trained(), context.transport.levels(), context.shards)
             if unequal:
@@ -302,7 +311,7 @@ class MeanModel:
     @torch.no_grad()
     def state_dict_of(self, model: nn.Module) -> dict[str, Any]:
         """Return the swapped-in mean's state dict; average other optimizers' parameters in it."""
-        context = self.keeper.context
+        context = self._worker.context
         state = model.state_dict()
         levels = context.transport.levels()
         held = model.state_dict(keep_vars=True)
@@ -316,7 +325,7 @@ class MeanModel:
         return state
 
     def _mean(self, tensors: Sequence[Tensor], transports: Sequence[Transport]) -> None:
-        buckets = self.keeper.context.cut(tensors)
+        buckets = self._worker.context.cut(tensors)
         for transport in transports:
             if transport.size > 1:
                 Pipeline(transfers(transport, buckets, None), transport.window).wait()

@@ -10,10 +10,10 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 
 from consensus_opt.advice import advice
 from consensus_opt.patching import patched
-from consensus_opt.rounds.context import Context
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.tensors import has_mean, layout, local, without_autocast
 from consensus_opt.transports.transport import Transport
+from consensus_opt.worker.context import Context
 from consensus_opt.worker.handshake import common
 from consensus_opt.worker.parameters import is_statistic
 
@@ -33,7 +33,7 @@ def common_buffers(context: Context, ranks: Sequence[Transport]) -> list[Tensor]
     modules = (each for model in context.inventory.models for each in model.modules() if own)
     unsaved = {id(m._buffers.get(name)) for m in modules for name in m._non_persistent_buffers_set}
     if saved := [text for text, buffer in own.items() if id(buffer) not in unsaved]:
-        context.diagnostics.warn_once(
+        context.warn_once(
             "buffers",
             f"not all ranks have the buffer '{saved[0]}', so that it has no mean, and each rank "
             "keeps its own"
@@ -62,7 +62,7 @@ def without_nan(
     if len(healthy) < len(buffers):
         hit = context.transport.of_worker(torch.tensor([float(len(own) < len(buffers))]))
         workers = gather_numbers(context.transport, hit.tolist()).nonzero()[:, 0].tolist()
-        context.diagnostics.warn_once(
+        context.warn_once(
             "buffers with NaN",
             f"workers {workers} have NaN in buffers, which therefore stay each rank's own"
             + advice(

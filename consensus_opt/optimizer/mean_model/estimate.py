@@ -19,7 +19,7 @@ from torch import Tensor
 from consensus_opt.compression.parameters.one_bit import OneBit
 from consensus_opt.compression.parameters.plain import Part
 from consensus_opt.methods.tuning import MAX_BITS
-from consensus_opt.rounds.keeper import Keeper
+from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.transports.stacked import StackedTransport
@@ -34,18 +34,18 @@ _FULL_BITS = 32
 
 @torch.inference_mode(False)  # a loaded reference may move to the GPU here, and rounds write it
 @torch.no_grad()
-def write_estimates(keeper: Keeper) -> set[int]:
+def write_estimates(worker: Rounds) -> set[int]:
     """Write the accurate estimates to the parameters, and return the ids of those; collective."""
-    context = keeper.context
+    context = worker.context
     transport = context.transport
     # Shards that hold the same tensor could get different estimates of it.
     if transport.size == 1 or context.shards_overlap:
         return set()
-    x = context.participants(keeper.state.moved).x
+    x = context.participants(worker.state.moved).x
     if not x.rows:
         return set()
     x.load()
-    compressor = keeper.state.model_compressor
+    compressor = worker.state.model_compressor
     if not isinstance(compressor, OneBit):  # other ranks may have one, and wait for this rank
         compressor = OneBit()
     gathered = transport.gather(_sample(x.rows).flatten(-2))

@@ -189,7 +189,7 @@ class OptimizerOfDDP(HiddenOptimizer):
         super().__init__(job, optimizer, job.given_method, **options)
         self._wrappers = wrappers
         self._constructions = wrappers.constructions
-        self._route = cast(_Route, self.workers.keeper.route)
+        self._route = cast(_Route, self.workers.own.route)
         self._route.add(found)
         self.register_step_pre_hook(self._before_step)
         self.register_step_post_hook(self._after_step)
@@ -204,7 +204,7 @@ class OptimizerOfDDP(HiddenOptimizer):
             if rebuilt:
                 self.models.extend(each for each in _modules(rebuilt) if each not in self.models)
                 workers.context.inventory.keep_local([])  # it may hold more parameters now
-                workers.keeper.expect_averaged_gradients()
+                workers.expect_averaged_gradients()
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_step(self, *_: Any) -> None:

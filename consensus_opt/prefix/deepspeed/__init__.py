@@ -4,7 +4,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from consensus_opt.integrations.autopatch import block
+from consensus_opt.engines.deepspeed import block
 from consensus_opt.patching import wrap_after_import
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.local_steps.obstacles import READS_MASTERS, refusal

@@ -8,10 +8,10 @@ from typing import Any
 import torch.distributed as dist
 
 from consensus_opt.backends.replica_size import ranks_per_worker
-from consensus_opt.integrations.autopatch import block
-from consensus_opt.integrations.deepspeed import config as configuration
-from consensus_opt.integrations.deepspeed import consensus_of, start
-from consensus_opt.integrations.deepspeed.library import check_version, init_distributed
+from consensus_opt.engines.deepspeed import block
+from consensus_opt.engines.deepspeed import config as configuration
+from consensus_opt.engines.deepspeed.library import check_version, init_distributed
+from consensus_opt.engines.deepspeed.start import consensus_of, start
 from consensus_opt.methods import Method
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.patching import wrap

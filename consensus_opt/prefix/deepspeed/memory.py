@@ -16,10 +16,10 @@ import torch.distributed as dist
 
 from consensus_opt.backends.memory import main_memory
 from consensus_opt.backends.stores import machine
-from consensus_opt.integrations.autopatch.block import at
-from consensus_opt.integrations.deepspeed import config as configuration
-from consensus_opt.integrations.deepspeed.library import all_gather, import_deepspeed
-from consensus_opt.integrations.deepspeed.needs import needs_of
+from consensus_opt.engines.deepspeed import config as configuration
+from consensus_opt.engines.deepspeed.block import at
+from consensus_opt.engines.deepspeed.library import all_gather, import_deepspeed
+from consensus_opt.engines.deepspeed.needs import needs_of
 from consensus_opt.methods import Method
 from consensus_opt.prefix.local_steps.supervisor import has_common_model
 from consensus_opt.prefix.options import Options

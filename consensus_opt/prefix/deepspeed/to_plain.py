@@ -18,10 +18,10 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from consensus_opt.checkpoint import copies
 from consensus_opt.checkpoint.folders import saving
-from consensus_opt.integrations.autopatch import block
-from consensus_opt.integrations.deepspeed import start
-from consensus_opt.integrations.deepspeed.checkpoints import checksums, conversion, layout
-from consensus_opt.integrations.deepspeed.checkpoints.failures import ALL_RANKS, writing
+from consensus_opt.engines.deepspeed import block
+from consensus_opt.engines.deepspeed.checkpoints import checksums, conversion, layout
+from consensus_opt.engines.deepspeed.checkpoints.failures import ALL_RANKS, writing
+from consensus_opt.engines.deepspeed.start import start
 from consensus_opt.optimizer import KEY
 from consensus_opt.prefix.notices import say_on_rank_0
 

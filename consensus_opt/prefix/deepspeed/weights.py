@@ -11,7 +11,7 @@ from weakref import ref
 import torch
 from torch import Tensor
 
-from consensus_opt.integrations.deepspeed.storage import ShardedWeights
+from consensus_opt.engines.deepspeed.storage import ShardedWeights
 from consensus_opt.patching import patched
 from consensus_opt.prefix.local_steps.weights import Weights, storage_of
 from consensus_opt.transports.buckets import Buckets

@@ -14,15 +14,15 @@ from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo
 from torch.optim import Optimizer
 
 from consensus_opt.backends.gradients.autograd import is_in_backward
-from consensus_opt.integrations.fsdp import FullyShardedEngine, transport_along
-from consensus_opt.integrations.fsdp_gradients import Rescale, parameter_groups
+from consensus_opt.engines.fsdp.gradients import Rescale, parameter_groups
+from consensus_opt.engines.fsdp.optimizer import FullyShardedEngine, transport_along
 from consensus_opt.prefix.ddp.start import unequal
 from consensus_opt.prefix.hidden_optimizer import HiddenOptimizer
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.notices import say_on_rank_0
-from consensus_opt.rounds.extensions.extension import Step
 from consensus_opt.transports.tensors import local
 from consensus_opt.worker.engine import Engine
+from consensus_opt.worker.step import Step
 
 _OTHER_PARALLELISM = (
     "under FSDP2 unless fully_shard has put all parameters on one mesh of all ranks, without "
@@ -198,10 +198,10 @@ class _QuantizingOptimizer(_OptimizerOfFSDP):
     def _before_update(self, optimizer: Optimizer, *_: Any) -> None:
         if self.workers.engine.begin_step():
             self._open_step = Step(optimizer.step)
-            self.workers.keeper.before_update(self._open_step)
+            self.workers.own.before_update(self._open_step)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _after_update(self, *_: Any) -> None:
         if self._open_step is not None:
-            self.workers.keeper.after_update(self._open_step)
+            self.workers.own.after_update(self._open_step)
             self._open_step = None

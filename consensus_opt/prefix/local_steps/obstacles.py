@@ -15,8 +15,8 @@ from consensus_opt.compression.checksums import checksum
 from consensus_opt.optimizer.views import Workers
 from consensus_opt.prefix.local_steps.weights import storage_of
 from consensus_opt.prefix.watchdog.collectives import ScriptCollectives
-from consensus_opt.rounds.agreement.alignment import differing
 from consensus_opt.transports.tensors import local, norms, start_copy_to_host
+from consensus_opt.worker.alignment import differing
 from consensus_opt.worker.engine import Engine
 from consensus_opt.worker.handshake import Call
 

@@ -22,7 +22,7 @@ from consensus_opt.prefix.local_steps.step_hooks import Calls, postponed_hooks
 from consensus_opt.prefix.local_steps.weights import Weights, storage_of, unnoticed_by_autograd
 from consensus_opt.prefix.options import Options
 from consensus_opt.prefix.watchdog.collectives import ScriptCollectives
-from consensus_opt.rounds.latest_mean import computes_mean
+from consensus_opt.rounds.latest_mean import Mean, computes_mean
 from consensus_opt.rounds.monitoring.script_check import ScriptCheck
 
 _MISSED_PASSES = 3
@@ -111,12 +111,11 @@ class Supervisor:
         self._missed_passes = 0
         self._has_gradients = False
         SUPERVISORS[self] = None
-        workers.context.latest_mean.is_wanted = True
-        workers.monitor.checks_unaveraged = False
+        workers.own.configure(is_supervised=True)
         workers.own_weights = self.own_weights
         workers.after_loading = self.take_mean_anew
         optimizer._surround_step = self._begin_step
-        optimizer._choices.on_risk = self._fall_back
+        optimizer._fall_back.on_risk = self._fall_back
         optimizer.mean_model.set_aside = self.common_model.set_aside
 
     def remove(self) -> None:
@@ -127,7 +126,7 @@ class Supervisor:
         self._workers.own_weights = nullcontext
         self._workers.after_loading = lambda: None
         self.optimizer._surround_step = None
-        self.optimizer._choices.on_risk = None
+        self.optimizer._fall_back.on_risk = None
         SUPERVISORS.pop(self, None)
 
     def _start(self) -> None:
@@ -153,7 +152,13 @@ class Supervisor:
 
     @property
     def _check(self) -> ScriptCheck:
-        return self._workers.context.diagnostics.script
+        """What the headers of rounds compare. Identical workers send no such headers."""
+        rounds = self._workers.rounds
+        return ScriptCheck() if rounds is None else rounds.context.diagnostics.script
+
+    def _take_latest_mean(self) -> Mean | None:
+        rounds = self._workers.rounds
+        return None if rounds is None else rounds.context.latest_mean.take()
 
     # ------------------------------------------------------------------ the common model
 
@@ -174,7 +179,7 @@ class Supervisor:
         """Return a block with the worker's own weights. A round in it renews the common model."""
         with self.common_model.own_weights():
             yield
-            mean = self._workers.context.latest_mean.take()
+            mean = self._take_latest_mean()
             if mean is not None and self.common_model.is_kept:
                 with torch.no_grad():
                     values = self._weights.convert(*mean)
@@ -205,7 +210,7 @@ class Supervisor:
             self.optimizer.averaged(),
         ):
             self.common_model.update(self._tensors, map(storage_of, self._tensors))
-            self._workers.context.latest_mean.take()  # a delayed round has an older one
+            self._take_latest_mean()  # a delayed round has an older one
             means = [each.clone() for each in self._running_statistics()]
         for statistic, mean in zip(self._running_statistics(), means, strict=True):
             statistic.data.copy_(mean)
@@ -277,7 +282,7 @@ class Supervisor:
             self._start()
         assert self._update is not None
         self._update.begin_step()
-        rule = workers.keeper.route.broadcasts_buffers()
+        rule = workers.own.route.broadcasts_buffers()
         self.optimizer.mean_model.other_buffers = "local" if rule is False else "rank 0"
 
     def _compare_common_model(self) -> None:
@@ -294,7 +299,7 @@ class Supervisor:
         if self._is_new and self.common_model.is_kept and not self._is_in_pass:
             workers = self._workers
             others = workers.context.inventory.untrained().values()
-            is_averaged = workers.keeper.route.averages_whole_model
+            is_averaged = workers.own.route.averages_whole_model
             by_hand = [each for each in others if is_averaged and each.requires_grad]
             self._sample = obstacles.WeightSample([*self._tensors, *by_hand])
         self._is_new = False
@@ -353,7 +358,7 @@ class Supervisor:
             return obstacles.HIDES_PASS
         if self.optimizer.mean_model.has_modes:
             return obstacles.HAS_MODES
-        return self._workers.keeper.route.obstacle()
+        return self._workers.own.route.obstacle()
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _fall_back(self, reason: str) -> None:
@@ -362,7 +367,7 @@ class Supervisor:
         self._job.fall_back(reason)
         shares_work = reason == obstacles.COMMUNICATES and workers.engine.lr() > 0
         if shares_work and not obstacles.workers_differ(workers):
-            workers.keeper.are_identical = True  # a rank's share of the state has no mean
+            workers.own.are_identical = True  # a rank's share of the state has no mean
         self.optimizer.set_method(self._job.options.method)
         self.common_model.release()
         self._passes.remove()

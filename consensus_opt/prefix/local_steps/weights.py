@@ -12,7 +12,7 @@ from consensus_opt.gradient_sync.storage import Storage
 from consensus_opt.optimizer.mean_model.modes import Modes
 from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.tensors import in_memory_order, local
-lazy from consensus_opt.integrations.fsdp_gradients import ShardStorage, parameter_groups
+lazy from consensus_opt.engines.fsdp.gradients import ShardStorage, parameter_groups
 
 
 class Weights:

@@ -14,11 +14,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.extensions.extension import Extension, Step
+from consensus_opt.rounds.context import RoundContext
+from consensus_opt.rounds.extensions.extension import Extension
 from consensus_opt.rounds.plan import Plan
-from consensus_opt.rounds.state import Changes, State
+from consensus_opt.rounds.state import Changes, RoundState
 from consensus_opt.transports.buckets import Buckets
+from consensus_opt.worker.step import Step
 
 VARIATE, MEAN, STEPS = "control_variate", "gradient_mean", "gradient_steps"
 type Variates = dict[Tensor, dict[str, Any]]
@@ -29,7 +30,7 @@ class ControlVariates(Extension):
     """Keeps its values in the state of the inner optimizer. Memory: two more models."""
 
     @torch.no_grad()
-    def before_update(self, context: Context, state: State, step: Step) -> None:
+    def before_update(self, context: RoundContext, state: RoundState, step: Step) -> None:
         """Add ``c - c_m`` to the gradients, and average them: the update may change them."""
         self._first: dict[Tensor, Tensor] = {}
         if not step.is_applied:
@@ -54,18 +55,18 @@ class ControlVariates(Extension):
             torch._foreach_add_(gradients, variates)
             torch._foreach_lerp_(means, gradients, 1 / steps)
 
-    def after_update(self, context: Context, state: State, step: Step) -> None:
+    def after_update(self, context: RoundContext, state: RoundState, step: Step) -> None:
         """Store first gradients only now: an optimizer initializes only an empty state."""
         for parameter, gradient in self._first.items():
             held = context.engine.state[parameter]
             held.setdefault(VARIATE, torch.zeros_like(parameter))
             held[MEAN], held[STEPS] = gradient, 1
 
-    def sends(self, context: Context, state: State) -> list[list[Tensor]]:
+    def sends(self, context: RoundContext, state: RoundState) -> list[list[Tensor]]:
         found = [context.engine.state.get(p, {}) for p in context.trained(state.moved)]
         return [[held[MEAN]] if MEAN in held else [] for held in found]
 
-    def before_round(self, context: Context, state: State) -> None:
+    def before_round(self, context: RoundContext, state: RoundState) -> None:
         """Subtract this worker's mean gradient c_m from the variates, before it is averaged.
 
         A worker sends ``c_m + (c - c_m)`` with the variates of the last round, so that gossip comes
@@ -84,7 +85,9 @@ class ControlVariates(Extension):
                 torch._foreach_zero_(variates)
             torch._foreach_sub_(variates, means)
 
-    def after_round(self, context: Context, state: State, plan: Plan, x: Buckets) -> Changes:
+    def after_round(
+        self, context: RoundContext, state: RoundState, plan: Plan, x: Buckets
+    ) -> Changes:
         """Add c to the variates."""
         if sent := self._sent:
             torch._foreach_add_([held[VARIATE] for held in sent], [held[MEAN] for held in sent])

@@ -1,17 +1,19 @@
 """Measures the drift, which is the unit of DPPF's radius."""
 
 from consensus_opt.errors import PeerError
-from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.context import RoundContext
 from consensus_opt.rounds.extensions.extension import Extension
 from consensus_opt.rounds.plan import Plan, sketches
-from consensus_opt.rounds.state import Changes, State
+from consensus_opt.rounds.state import Changes, RoundState
 from consensus_opt.transports.buckets import Buckets
 
 
 class DriftMeter(Extension):
     """Compares sketches of the workers from round to round."""
 
-    def after_round(self, context: Context, state: State, plan: Plan, x: Buckets) -> Changes:
+    def after_round(
+        self, context: RoundContext, state: RoundState, plan: Plan, x: Buckets
+    ) -> Changes:
         if not state.has_averaged:  # the workers have changed since the launch
             return {}
         assert plan.spread is not None  # a method with a radius measures it

@@ -8,42 +8,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-import torch
 from torch import Tensor
 
-from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.context import RoundContext
 from consensus_opt.rounds.plan import Plan
-from consensus_opt.rounds.state import Changes, State
+from consensus_opt.rounds.state import Changes, RoundState
 from consensus_opt.transports.buckets import Buckets
-
-
-class Step:
-    """One call of ``step()``.
-
-    Attributes:
-        update: The inner optimizer's ``step``; ``before_update`` may wrap it.
-        has_gradients: Whether gradients are final before the update: no closure, no loss scale.
-        is_applied: Whether the update changes parameters; after an overflow it does not.
-        is_compiled: Whether ``torch.compile`` traces the update, and so recompiles new settings.
-        rate: The factor by which the update multiplies the learning rate.
-    """
-
-    has_gradients = is_applied = True
-    is_compiled = False
-    rate = 1.0
-
-    def __init__(self, update: Callable[..., Any]) -> None:
-        self.update = update
-
-    def skip(self) -> None:
-        """Leave the update out. A closure still runs, because it holds the script's own code."""
-        self.is_applied = False
-        self.update = _only_closure
-
-
-def _only_closure(closure: Callable[[], Any] | None = None, *_: Any, **__: Any) -> Any:
-    with torch.enable_grad():
-        return closure() if callable(closure) else None
+from consensus_opt.worker.step import Step
 
 
 def sample_gradients(step: Step, note: Callable[[], None]) -> None:
@@ -74,26 +45,28 @@ def _after_closure(
 class Extension:
     """Hooks around a step, its inner update, and a round; no-ops by default."""
 
-    def before_step(self, context: Context, state: State, step: Step) -> None:
+    def before_step(self, context: RoundContext, state: RoundState, step: Step) -> None:
         """Run before anything else of a step."""
 
-    def after_step(self, context: Context, state: State, step: Step) -> None:
+    def after_step(self, context: RoundContext, state: RoundState, step: Step) -> None:
         """Run after the update and the round of a step."""
 
-    def before_update(self, context: Context, state: State, step: Step) -> None:
+    def before_update(self, context: RoundContext, state: RoundState, step: Step) -> None:
         """Run just before the inner optimizer."""
 
-    def after_update(self, context: Context, state: State, step: Step) -> Changes | None:
+    def after_update(self, context: RoundContext, state: RoundState, step: Step) -> Changes | None:
         """Run just after the inner optimizer; return new state."""
         return None
 
-    def sends(self, context: Context, state: State) -> list[list[Tensor]]:
+    def sends(self, context: RoundContext, state: RoundState) -> list[list[Tensor]]:
         """Return for each parameter the tensors that a round averages with it, in place."""
         return []
 
-    def before_round(self, context: Context, state: State) -> None:
+    def before_round(self, context: RoundContext, state: RoundState) -> None:
         """Run when a round is planned, before its first bucket is sent."""
 
-    def after_round(self, context: Context, state: State, plan: Plan, x: Buckets) -> Changes:
+    def after_round(
+        self, context: RoundContext, state: RoundState, plan: Plan, x: Buckets
+    ) -> Changes:
         """Correct a periodic round's result ``x`` before it is written; return new state."""
         return {}

@@ -11,9 +11,9 @@ from typing import Any
 
 from torch import Tensor
 
-from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.context import RoundContext
 from consensus_opt.rounds.extensions.extension import Extension
-from consensus_opt.rounds.state import State
+from consensus_opt.rounds.state import RoundState
 from consensus_opt.transports.tensors import has_mean
 
 _COUNTERS = ("step", "mu_product")
@@ -23,7 +23,7 @@ _COUNTERS = ("step", "mu_product")
 class OptimizerState(Extension):
     """Sends momentum and moments with the parameters."""
 
-    def sends(self, context: Context, state: State) -> list[list[Tensor]]:
+    def sends(self, context: RoundContext, state: RoundState) -> list[list[Tensor]]:
         return averaged_state(context.engine.state, context.trained(state.moved))
 
 

@@ -5,10 +5,10 @@ from typing import Any
 import torch
 
 from consensus_opt.methods.outer import Outer
-from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.context import RoundContext
 from consensus_opt.rounds.extensions.extension import Extension
 from consensus_opt.rounds.plan import Plan
-from consensus_opt.rounds.state import Changes, State
+from consensus_opt.rounds.state import Changes, RoundState
 from consensus_opt.transports.buckets import Buckets
 
 
@@ -19,7 +19,9 @@ class OuterStep(Extension):
         self._outer = outer
         self._saved: dict[str, Any] = {}
 
-    def after_round(self, context: Context, state: State, plan: Plan, x: Buckets) -> Changes:
+    def after_round(
+        self, context: RoundContext, state: RoundState, plan: Plan, x: Buckets
+    ) -> Changes:
         """Replace the workers' mean ``x`` by the result of the outer optimizer's step."""
         start = state.buffers.get("start", x)
         if not x.rows:

@@ -16,10 +16,11 @@ from typing import Any
 
 import torch
 
-from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.extensions.extension import Extension, Step
+from consensus_opt.rounds.context import RoundContext
+from consensus_opt.rounds.extensions.extension import Extension
 from consensus_opt.rounds.plan import is_due
-from consensus_opt.rounds.state import State
+from consensus_opt.rounds.state import RoundState
+from consensus_opt.worker.step import Step
 
 _BUFFER = "momentum_buffer"
 
@@ -38,7 +39,7 @@ def check_momentum(groups: Sequence[Mapping[str, Any]]) -> None:
 class QuasiGlobalMomentum(Extension):
     """Sets the ``"momentum_buffer"`` of SGD or RMSprop. Memory: two more models during a step."""
 
-    def before_step(self, context: Context, state: State, step: Step) -> None:
+    def before_step(self, context: RoundContext, state: RoundState, step: Step) -> None:
         lr, held = context.engine.lr(), context.engine.state
         # A round undoes a distance that grew at the learning rate of the period's start.
         faster = max(1.0, state.period.own_lr / lr) if lr > 0 and is_due(context, state) else 1.0
@@ -55,7 +56,7 @@ class QuasiGlobalMomentum(Extension):
             self._groups.append((group, group["lr"] * faster, parameters, starts, momenta))
 
     @torch.no_grad()
-    def after_step(self, context: Context, state: State, step: Step) -> None:
+    def after_step(self, context: RoundContext, state: RoundState, step: Step) -> None:
         """Set the momentum after the step and its round; a learning rate of 0 keeps it."""
         groups, self._groups = self._groups, []
         for group, lr, parameters, starts, momenta in groups if step.is_applied else ():

@@ -7,14 +7,15 @@ from functools import partial
 
 from torch import Tensor
 
-from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.extensions.extension import Extension, Step, sample_gradients
+from consensus_opt.rounds.context import RoundContext
+from consensus_opt.rounds.extensions.extension import Extension, sample_gradients
 from consensus_opt.rounds.monitoring.clipping import Clipping
 from consensus_opt.rounds.monitoring.rare_rows import RareRows
 from consensus_opt.rounds.monitoring.risks import Risk
-from consensus_opt.rounds.state import State
+from consensus_opt.rounds.state import RoundState
 from consensus_opt.rounds.streaming import parts
 from consensus_opt.transports.tensors import local
+from consensus_opt.worker.step import Step
 
 _FIRST_STEPS, _CLIPPING_INTERVAL = 256, 8
 """Norms are sampled in each of the first steps, and then at this interval: they may grow."""
@@ -32,12 +33,12 @@ class ShortSteps(Extension):
         self._clipping = Clipping()
         self._rare_rows = RareRows()
 
-    def _samples_norms(self, context: Context) -> bool:
+    def _samples_norms(self, context: RoundContext) -> bool:
         """Tell whether this step does; the shards of a worker get the same answer."""
         is_due = self._steps <= _FIRST_STEPS or not self._steps % _CLIPPING_INTERVAL
         return is_due and context.transport.size > 1 and not context.engine.is_adaptive()
 
-    def before_update(self, context: Context, state: State, step: Step) -> None:
+    def before_update(self, context: RoundContext, state: RoundState, step: Step) -> None:
         self._steps += 1
         if context.transport.size > 1 and parts.normalizes(context, state):
             self._look_for_rare_rows(context, step)
@@ -49,7 +50,7 @@ class ShortSteps(Extension):
             context.engine.watch_clipping()
             sample_gradients(step, lambda: self._clipping.note_gradients(_gradients(context)))
 
-    def after_update(self, context: Context, state: State, step: Step) -> None:
+    def after_update(self, context: RoundContext, state: RoundState, step: Step) -> None:
         if self._samples_norms(context):
             self._has_sample = True
             if (is_clipped := context.engine.has_clipped()) is not None:
@@ -61,7 +62,7 @@ class ShortSteps(Extension):
         if self._clipping.is_found and not parts.normalizes(context, state):
             context.diagnostics.risks.add(Risk.CLIPPED_SGD)
 
-    def _look_for_rare_rows(self, context: Context, step: Step) -> None:
+    def _look_for_rare_rows(self, context: RoundContext, step: Step) -> None:
         if (place := self._steps % _ROWS_INTERVAL) not in _ROWS_STEPS or context.transport.batch:
             return
         turn = _ROWS_STEPS.index(place)
@@ -72,7 +73,7 @@ class ShortSteps(Extension):
             context.diagnostics.risks.add(Risk.RARE_ROWS)
 
 
-def _gradients(context: Context) -> list[Tensor]:
+def _gradients(context: RoundContext) -> list[Tensor]:
     """Return this rank's share of its worker's gradients; of stacked workers, the first one's."""
     parameters = list(context.inventory.shared().values())
     elsewhere = context.uncounted(parameters)

@@ -22,6 +22,7 @@ import logging
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -31,13 +32,14 @@ from torch.optim import RMSprop
 from consensus_opt.log import LOG
 from consensus_opt.methods import tuning
 from consensus_opt.methods.descent import Descent
-from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.extensions.extension import Extension, Step, sample_gradients
+from consensus_opt.rounds.context import RoundContext
+from consensus_opt.rounds.extensions.extension import Extension, sample_gradients
 from consensus_opt.rounds.extensions.linearity import Linearity
 from consensus_opt.rounds.monitoring.risks import Risk
-from consensus_opt.rounds.state import Changes, State
+from consensus_opt.rounds.state import Changes, RoundState
 from consensus_opt.rounds.streaming import parts
 from consensus_opt.worker.engine import has_second_moment
+from consensus_opt.worker.step import Step
 
 _DECOUPLING_FLAGS = "decoupled_weight_decay", "decoupled_decay", "weight_decouple", "decouple"
 
@@ -58,11 +60,11 @@ class Translation(Extension):
         self._named: set[str] = set()  # the settings that the log has named
         self._linearity = Linearity()
 
-    def _measures(self, context: Context, state: State) -> bool:
+    def _measures(self, context: RoundContext, state: RoundState) -> bool:
         is_open = state.normalizes is None and not self._linearity.has_given_up
         return is_open and context.transport.size > 1
 
-    def before_update(self, context: Context, state: State, step: Step) -> None:
+    def before_update(self, context: RoundContext, state: RoundState, step: Step) -> None:
         workers = context.transport.size
         if self._measures(context, state):
             where = context.engine.optimizer, context.transport.batch
@@ -76,16 +78,16 @@ class Translation(Extension):
                 _inside, partial(context.engine.around_update, change), step.update
             )
 
-    def after_update(self, context: Context, state: State, step: Step) -> Changes:
+    def after_update(self, context: RoundContext, state: RoundState, step: Step) -> Changes:
         if self._measures(context, state):
-            state = state._replace(normalizes=self._linearity.normalizes())
+            state = replace(state, normalizes=self._linearity.normalizes())
         if _has_trust_ratio(context):
-            state = state._replace(normalizes=False)
+            state = replace(state, normalizes=False)
         if self._factors is not None and context.job.is_rank_0 and LOG.isEnabledFor(logging.DEBUG):
             self._log_changes(context, state, self._factors)
         return {"normalizes": state.normalizes}
 
-    def _log_changes(self, context: Context, state: State, factors: Factors) -> None:
+    def _log_changes(self, context: RoundContext, state: RoundState, factors: Factors) -> None:
         """Name each setting when it first changes. Reading one that is a tensor is a host sync."""
         optimizer = context.engine.base_optimizer
         step = state.clock + (not context.method.mix_first)
@@ -102,7 +104,9 @@ class Translation(Extension):
                     self._named.add(name)
                     LOG.debug("consensus_opt: In step %d, rescaling changed %s", step, change)
 
-    def factors(self, context: Context, state: State, is_compiled: bool) -> Factors | None:
+    def factors(
+        self, context: RoundContext, state: RoundState, is_compiled: bool
+    ) -> Factors | None:
         """Return the factors, or None to keep the settings. A compiled step's rarely change."""
         agreed = state.steering.normalizes
         is_adaptive = parts.normalizes(context, state) if agreed is None else agreed
@@ -123,11 +127,11 @@ class Translation(Extension):
         return found._replace(max_alpha=alpha_cap(state.clock))
 
 
-def _is_measured(context: Context) -> bool:
+def _is_measured(context: RoundContext) -> bool:
     return context.method.steering is not None and context.method.measures_updates
 
 
-def _has_trust_ratio(context: Context) -> bool:
+def _has_trust_ratio(context: RoundContext) -> bool:
     return Risk.TRUST_RATIO in context.diagnostics.risks
 
 
@@ -148,7 +152,7 @@ def alpha_cap(step: int) -> float:
 
 
 def _capped(
-    context: Context, state: State, shortfall: float, peak_lr: float, is_compiled: bool
+    context: RoundContext, state: RoundState, shortfall: float, peak_lr: float, is_compiled: bool
 ) -> Factors:
     """Return the factors that make up for a shortfall, as far as the learning rate may rise."""
     lr = context.engine.lr()

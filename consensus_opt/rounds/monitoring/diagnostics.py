@@ -4,11 +4,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 from warnings import warn
 
-import torch
 from torch import Tensor
 
-from consensus_opt.advice import advice
-from consensus_opt.compression.checksums import checksum
+from consensus_opt.advice import WarnOnce, advice
+from consensus_opt.compression.checksums import checksum_of_sample
 from consensus_opt.methods.force import Force
 from consensus_opt.rounds.monitoring.data_skew import GradientSketch
 from consensus_opt.rounds.monitoring.frozen import FrozenWeights
@@ -37,7 +36,7 @@ class Diagnostics:
     """Checks the headers of rounds, and the force's settings against the model.
 
     Attributes:
-        watched: A :func:`sample` of the parameters while they are identical on all ranks.
+        watched: A checksum of a sample of the parameters, while they are identical on all ranks.
         gradients: Samples the gradients, which workers compare once their parameters differ.
         gradient_sketch: That of this step's gradients, until the state takes it for a header.
         script: Compares what a script under ``consensus-opt run`` does between the steps.
@@ -60,18 +59,18 @@ class Diagnostics:
         self.notes: dict[str, str | Risk] = {}
         self.notes_checksum = 0
         self.examined: set[str] = set()
-        self._warned: set[str] = set()
+        self.warn_once = WarnOnce()
         self._last_lr = 0.0
         self._equal_sample: int | None = None
         self._rounds_at_peak = self._rebuilds = 0
 
     def watch(self, rows: Sequence[Tensor] | None) -> None:
         """Watch whether these parameters come to differ between ranks; None stops watching."""
-        self.watched = None if rows is None else sample(rows)
+        self.watched = None if rows is None else checksum_of_sample(rows)
 
     def changed(self, rows: Sequence[Tensor]) -> int:
         """Return a sample of the parameters if local steps have changed it, and 0 otherwise."""
-        now = sample(rows)
+        now = checksum_of_sample(rows)
         return 0 if now == self.watched else now
 
     def compare(self, rank: int, own: Header, headers: Mapping[int, Header]) -> None:
@@ -162,21 +161,6 @@ class Diagnostics:
                 f"{how}, whose fp16 messages need no reference",
                 stacklevel=2,
             )
-
-    def warn_once(self, what: str, text: str) -> None:
-        if what not in self._warned:
-            self._warned.add(what)
-            warn(text, stacklevel=3)
-
-
-@torch.no_grad()
-def sample(rows: Sequence[Tensor]) -> int:
-    """Return a checksum of 52 bits over up to 64 values of each tensor; not 0."""
-    samples = [row[:: max(1, len(row) // 64)][:64] for row in rows if len(row)]
-    if not samples:
-        return 1
-    values = torch.cat([part.to(samples[0].device, torch.float64) for part in samples])
-    return int(checksum(values.cpu())) % ((1 << 52) - 1) + 1
 
 
 def _nothing_to_average(ranks: list[int], what: str) -> str:

@@ -1,112 +1,67 @@
-"""``Monitor`` passes the events of an optimizer on to telemetry, the log and warnings."""
+"""``RoundMonitor`` makes the record of each round, and looks in it for reasons to warn."""
 
-from collections.abc import Sequence
 from dataclasses import replace
-from multiprocessing.util import Finalize
 
 import torch
 
 from consensus_opt.backends.route import Route
 from consensus_opt.compression.parameters import model_compressor
 from consensus_opt.methods.steering import Steering
-from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.flight import Flight
+from consensus_opt.rounds.context import RoundContext
 from consensus_opt.rounds.monitoring import data_skew, unaveraged
 from consensus_opt.rounds.monitoring.losses import MeanLoss
 from consensus_opt.rounds.monitoring.own_saves import OwnSaves
 from consensus_opt.rounds.monitoring.risks import Risk, ends, may_fall_back
-from consensus_opt.rounds.state import State
+from consensus_opt.rounds.pending_round import PendingRound
+from consensus_opt.rounds.state import RoundState
 from consensus_opt.rounds.streaming.meter import Measured
 from consensus_opt.rounds.streaming.parts import repeats
-from consensus_opt.transports.buckets import Buckets
 from consensus_opt.transports.tensors import in_memory_order
 from consensus_opt.worker.log import gradient_sample
-from consensus_opt.worker.log.job import one_worker_warning
-from consensus_opt.worker.log.run_log import RunLog
 from consensus_opt.worker.log.stragglers import with_step_times
-from consensus_opt.worker.log.telemetry import RoundRecord, Sink, tell
+from consensus_opt.worker.log.telemetry import RoundRecord
 from consensus_opt.worker.log.wording import is_link, remedy_for
+from consensus_opt.worker.monitor import Monitor
 from consensus_opt.worker.parameters import Named
 
 _PATIENCE = 20
 """Steps for which a limit keeps the distance above its target before that counts."""
 
 
-class Monitor:
-    """Makes the record of each round, and passes it to the sinks and to the log.
+class RoundMonitor:
+    """Follows the rounds of one method, and passes their records to the optimizer's ``monitor``.
 
     Attributes:
-        log: Sums the records up, and prints the summary when the optimizer is freed or Python ends.
+        saves: Notices a script that saves one worker's model.
         losses: The training losses for the next record.
-        expected_steps: The length of training according to a scheduler; see ``expect_steps``.
         waited: Seconds that the current round has blocked in the foreground.
         data_skew: What the latest streamed rounds show of the workers' data.
         risk: The worst reason to fall back on identical workers that a round has told all ranks.
         excuses_next_step: Whether that step may be the same on all workers without a warning.
-        checks_unaveraged: Whether it looks for tensors that change and are in no round.
     """
 
-    def __init__(self) -> None:
-        self.sinks: Sequence[Sink] = ()
-        self.log = RunLog()
-        self.saves = OwnSaves(self.log)
+    def __init__(self, monitor: Monitor) -> None:
+        self._monitor = monitor
+        self.saves = OwnSaves(monitor.log)
         self.losses = MeanLoss()
         self.waited = 0.0
-        self.expected_steps: int | None = None
         self.data_skew = data_skew.DataSkew()
         self.risk = Risk.NONE
         self.excuses_next_step = False
-        self.checks_unaveraged = True
         self._norms: Named = {}
         self._first: RoundRecord | None = None  # the exchanges so far of a round that repeats them
         self._limited = 0  # the control's count of limited steps, after the last exchange
-        # Unlike atexit, this also runs at the end of a process that multiprocessing has forked.
-        Finalize(self, self.log.finish, exitpriority=0)
 
-    def start(self, context: Context, state: State) -> None:
+    def start(self, context: RoundContext, state: RoundState) -> None:
         """Check the settings in the first step, and in the first one after a load."""
-        self._norms = unaveraged.norms(context) if self.checks_unaveraged else {}
+        self._norms = {} if context.is_supervised else unaveraged.norms(context)
         self._limited = state.steering.limited
-        self.start_log(context, state)
-        self.saves.start(context)
-        _check_period(context, state, context.total_steps or self.expected_steps)
+        self._monitor.start_log(context, state)
+        if not context.is_supervised:
+            self.saves.start(context)
+        _check_period(context, state, context.total_steps or self._monitor.expected_steps)
 
-    def start_log(self, context: Context, state: State) -> None:
-        """Print the start line, and warn of a single worker; each only once."""
-        x = context.participants(state.moved).x
-        self.log.start(
-            context.job,
-            type(context.engine.base_optimizer).__name__,
-            dense_bytes=context.gradient_bytes(x),
-            is_resumed=state.rounds > 0,
-        )
-        if not context.is_elastic and (warning := one_worker_warning(context.job, context.spell)):
-            context.diagnostics.warn_once("one worker", warning)
-
-    def change_method(self, context: Context, state: State) -> None:
-        """Go on under a new method, and forget what was measured of the old one."""
-        self.waited = 0.0
-        self._first = None
-        self.data_skew = data_skew.DataSkew()
-        self.risk = Risk.NONE
-        self.log.change_method(context.job, state.clock)
-
-    def publish(self, record: RoundRecord, context: Context, x: Buckets) -> None:
-        """Count a record of the parameters x, and pass it on as the log has completed it."""
-        in_script = (record.idle_seconds or 0.0) + context.timer.take_script_seconds()
-        idle_seconds = context.timer.take_idle_seconds(x.device, record.wait_seconds)
-        record = self.log.add(
-            replace(record, idle_seconds=in_script, loss=self.losses.take()),
-            context.job,
-            idle_seconds,
-            dense_bytes=context.gradient_bytes(x),
-            are_averaged=context.diagnostics.are_averaged,
-            is_by_time=context.timer.given is not None,
-        )
-        for sink in self.sinks:
-            tell(sink, record)
-
-    def after_update(self, context: Context, state: State) -> None:
+    def after_update(self, context: RoundContext, state: RoundState) -> None:
         """Sample the gradients in every few steps: only now has an inner Horovod averaged them."""
         if self.excuses_next_step and context.diagnostics.watched is not None:
             context.diagnostics.watch(context.participants(state.moved).x.rows)
@@ -116,7 +71,7 @@ class Monitor:
         if earlier_steps % gradient_sample.INTERVAL == 0 and has_peers:
             context.diagnostics.gradients.take(context.inventory.shared().values())
 
-    def sketch_gradients(self, context: Context, route: Route) -> None:
+    def sketch_gradients(self, context: RoundContext, route: Route) -> None:
         """Sketch the gradients of every step, for the rate and to find data that differ."""
         if not (context.has_peers and may_fall_back(context.method)):
             return
@@ -129,32 +84,34 @@ class Monitor:
         flat = {name: in_memory_order(g, batch).reshape(*batch, -1) for name, g in dense.items()}
         context.diagnostics.gradient_sketch.add(flat, of_all=max(len(found), len(flat)))
 
-    def report(self, context: Context, state: State, flight: Flight) -> None:
+    def report(self, context: RoundContext, state: RoundState, pending: PendingRound) -> None:
         """Record the round that has led to ``state``."""
-        limit = _limit(flight, state, state.steering.limited > self._limited)
+        limit = _limit(pending, state, state.steering.limited > self._limited)
         self._limited = state.steering.limited
-        record = _record(flight, state, self.waited + flight.waited, limit)
-        if ends(risk := Risk(flight.agreed.risk), context.method):
+        record = _record(pending, state, self.waited + pending.waited, limit)
+        if ends(risk := Risk(pending.agreed.risk), context.method):
             self.risk = max(self.risk, risk)
-        if flight.plan.measured is not None:
-            self._look_for_risks(context, state, flight.plan.measured)
+        if pending.plan.measured is not None:
+            self._look_for_risks(context, state, pending.plan.measured)
         if self._first is not None and self._first.step == record.step:
             record = _together(self._first, record)
         self._first = record if repeats(context, state) else None
         if self._first is not None:
             return
-        self.publish(record, context, flight.write_back.parameters)
+        record = replace(record, loss=self.losses.take())
+        x = pending.write_back.parameters
+        self._monitor.publish(record, context, x, context.diagnostics.are_averaged)
         is_users_limit = not _has_default_limit(context)
         if context.job.is_rank_0 and is_users_limit and state.steering.limited == _PATIENCE:
-            context.diagnostics.warn_once("limited", _above_target(record))
+            context.warn_once("limited", _above_target(record))
         is_due = state.rounds <= 4 or state.rounds % 32 == 0  # the check walks the whole model
-        if is_due and self.checks_unaveraged:
+        if is_due and not context.is_supervised:
             self._norms = unaveraged.check(context, self._norms)
-        if self.log.has_formed_mean:
+        if self._monitor.log.has_formed_mean or context.is_supervised:
             self.saves.stop()
         self.saves.check(context)
 
-    def _look_for_risks(self, context: Context, state: State, measured: Measured) -> None:
+    def _look_for_risks(self, context: RoundContext, state: RoundState, measured: Measured) -> None:
         """Take note of what all ranks have agreed on, and of what the next header has to say."""
         self.data_skew.add(measured.gradients, measured.reading.distance)
         if not may_fall_back(context.method):
@@ -165,14 +122,14 @@ class Monitor:
             context.diagnostics.risks.add(Risk.DISTANCE)
 
 
-def _check_period(context: Context, state: State, steps: int | None) -> None:
+def _check_period(context: RoundContext, state: RoundState, steps: int | None) -> None:
     """Warn if training ends before its first round."""
     if steps is None or state.rounds or context.transport.size == 1:
         return
     period, timing = state.period, context.method.timing
     first = timing.next_round(period.last_round, period.agreed_lr, context.total_steps)
     if first > steps and not timing.uses_lr:
-        context.diagnostics.warn_once(
+        context.warn_once(
             "period",
             f"the first round is due at step {first}, and training has {steps} steps, so each "
             f"worker trains alone; choose a shorter period, as in "
@@ -180,7 +137,7 @@ def _check_period(context: Context, state: State, steps: int | None) -> None:
         )
 
 
-def _has_default_limit(context: Context) -> bool:
+def _has_default_limit(context: RoundContext) -> bool:
     """Tell whether streaming has the default control, which sends up to 4 bits in a step."""
     return context.method.steering == Steering()
 
@@ -205,45 +162,47 @@ def _above_target(record: RoundRecord) -> str:
     )
 
 
-def _limit(flight: Flight, state: State, is_steering_limited: bool) -> str | None:
+def _limit(pending: PendingRound, state: RoundState, is_steering_limited: bool) -> str | None:
     """Return the argument that has kept control from sending more, as the user writes it."""
-    method = flight.context.method
-    spell = flight.context.engine.spell
+    method = pending.context.method
+    spell = pending.context.engine.spell
     if method.steering is not None and is_steering_limited:
-        reading = flight.plan.measured.reading if flight.plan.measured else None
+        reading = pending.plan.measured.reading if pending.plan.measured else None
         name = method.steering.binding_limit(state.steering, reading)
         return spell(name, getattr(method.steering, name))
-    outcome = flight.plan.outcome
+    outcome = pending.plan.outcome
     return spell("max_exchanges", outcome.exchanges) if outcome.is_limited else None
 
 
-def _distance(flight: Flight) -> tuple[float | None, str]:
+def _distance(pending: PendingRound) -> tuple[float | None, str]:
     """Return the consensus distance, if the round knows it, and its source."""
-    plan = flight.plan
+    plan = pending.plan
     if plan.measured is not None:
         return plan.measured.reading.distance, "sketch"
     if plan.outcome.distance is not None or plan.matrices is not None:
         return plan.outcome.distance, "sketch"
     if plan.spread is not None:
         return plan.spread.squared.mean().sqrt().item(), "sketch"
-    return 0.0 if flight.gives_average else None, "exact"
+    return 0.0 if pending.gives_average else None, "exact"
 
 
-def _bits(flight: Flight) -> float | None:
-    part = flight.plan.part
-    method = flight.context.method
+def _bits(pending: PendingRound) -> float | None:
+    part = pending.plan.part
+    method = pending.context.method
     if method.steering is None or not model_compressor(method.compress):
         return None
     return part.bits * part.size / part.total
 
 
-def _record(flight: Flight, state: State, waited: float, limit: str | None) -> RoundRecord:
-    context = flight.context
-    plan = flight.plan
+def _record(
+    pending: PendingRound, state: RoundState, waited: float, limit: str | None
+) -> RoundRecord:
+    context = pending.context
+    plan = pending.plan
     step_times = context.timer.of_workers
     if step_times and context.timer.busy:  # under gossip they are only the neighbours'
         step_times = {context.transport.rank: context.timer.busy} | step_times
-    distance, source = _distance(flight)
+    distance, source = _distance(pending)
     radius = None
     pushed = plan.strength < plan.pull and plan.measured is not None
     if plan.spread is not None:
@@ -264,13 +223,13 @@ def _record(flight: Flight, state: State, waited: float, limit: str | None) -> R
         pull=plan.pull,
         push=plan.push,
         pushed=pushed,
-        bytes_sent=flight.bytes_sent,
+        bytes_sent=pending.bytes_sent,
         wait_seconds=waited,
         due_step=plan.clock,
         share=plan.part.size / plan.part.total,
         is_awaited=plan.part.is_awaited or not (context.method.overlap or context.method.delay),
         limit=limit,
-        bits=_bits(flight),
+        bits=_bits(pending),
         budget=round(link.hidden_bytes) if knows_link else None,
         bandwidth=link.bandwidth if knows_link else None,
         round_trip=link.round_trip if knows_link else None,

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from consensus_opt.patching import WeakHook
-from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.context import RoundContext
 from consensus_opt.worker.log.run_log import ADVICE, RunLog
 
 _WARNING = (
@@ -30,7 +30,7 @@ class OwnSaves:
         self._hooks = ExitStack()
         self._has_started = self._is_stopped = self._was_saved = self._was_evaluated = False
 
-    def start(self, context: Context) -> None:
+    def start(self, context: RoundContext) -> None:
         """Hook a layer, which ``state_dict()`` reaches through any wrapper of the model."""
         if self._is_stopped or self._has_started or context.transport.size == 1:
             return
@@ -55,7 +55,7 @@ class OwnSaves:
         self._is_stopped = True
         self._hooks.close()
 
-    def check(self, context: Context) -> None:
+    def check(self, context: RoundContext) -> None:
         """After a round, warn of the saves since the last one; the next header compares them."""
         if self._is_stopped or not self._was_saved:
             return

@@ -10,14 +10,14 @@ from torch.optim import Optimizer
 from consensus_opt.advice import advice
 from consensus_opt.compression.checksums import checksum
 from consensus_opt.patching import instances
-from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.context import RoundContext
 from consensus_opt.rounds.monitoring.risks import Risk, ends
 from consensus_opt.transports.tensors import has_mean, local
 from consensus_opt.worker.parameters import Named, is_statistic
 
 
 @torch.no_grad()
-def norms(context: Context) -> Named:
+def norms(context: RoundContext) -> Named:
     """Return the norms with which :func:`check` compares, without a host sync."""
     own = {id(p) for model in context.inventory.models[:1] for p in model.parameters()}
     untrained = context.inventory.untrained().items()
@@ -28,7 +28,7 @@ def norms(context: Context) -> Named:
     }
 
 
-def other_buffers(context: Context) -> Named:
+def other_buffers(context: RoundContext) -> Named:
     """Return the model's saved float buffers, without statistics, observers and counters."""
     found = [
         buffer
@@ -43,7 +43,7 @@ def other_buffers(context: Context) -> Named:
     return context.inventory.named(found) if found else {}
 
 
-def check(context: Context, before: Named) -> Named:
+def check(context: RoundContext, before: Named) -> Named:
     """Look for unaveraged tensors that have changed; return the ``norms`` for the next check.
 
     Raises:
@@ -73,7 +73,7 @@ def check(context: Context, before: Named) -> Named:
     return now
 
 
-def _check_parameters(context: Context, names: Sequence[str]) -> None:
+def _check_parameters(context: RoundContext, names: Sequence[str]) -> None:
     """Find out why these parameters change; a load or a moving average is harmless."""
     parameters = context.inventory.untrained()
     groups = (*vars(each).get("param_groups", ()) for each in instances(Optimizer))
@@ -86,7 +86,7 @@ def _check_parameters(context: Context, names: Sequence[str]) -> None:
         )
 
 
-def _check_updates_by_hand(context: Context, names: Sequence[str]) -> None:
+def _check_updates_by_hand(context: RoundContext, names: Sequence[str]) -> None:
     """Raise if parameters that keep changing get gradients, which a moving average does not."""
     parameters = context.inventory.untrained()
     if trained := [name for name in names if parameters[name].grad is not None]:
@@ -97,7 +97,7 @@ def _check_updates_by_hand(context: Context, names: Sequence[str]) -> None:
         )
 
 
-def warn_of_learning(context: Context, differing: Sequence[Tensor]) -> None:
+def warn_of_learning(context: RoundContext, differing: Sequence[Tensor]) -> None:
     """Warn if workers differ in buffers that are no statistics, and may have no useful mean.
 
     Identical workers learn nearly the same ones, and real ranks that stream fall back on those.
@@ -106,7 +106,7 @@ def warn_of_learning(context: Context, differing: Sequence[Tensor]) -> None:
     if differing and context.has_peers and not falls_back:
         known = set(map(id, differing))
         if names := [name for name, b in other_buffers(context).items() if id(b) in known]:
-            context.diagnostics.warn_once("learning buffers", learning_buffers(names))
+            context.warn_once("learning buffers", learning_buffers(names))
 
 
 def learning_buffers(names: Sequence[str]) -> str:

@@ -13,10 +13,10 @@ from typing import NamedTuple
 from consensus_opt.compression.parameters import AnyCompressor
 from consensus_opt.methods import Method
 from consensus_opt.rounds.buffers import BufferStore
-from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.flight import Flight
+from consensus_opt.rounds.context import RoundContext
+from consensus_opt.rounds.pending_round import PendingRound
 from consensus_opt.rounds.plan import plan
-from consensus_opt.rounds.state import State
+from consensus_opt.rounds.state import RoundState
 from consensus_opt.rounds.streaming import parts
 from consensus_opt.rounds.write_back import write_back_for
 from consensus_opt.transports.buckets import Buckets
@@ -31,7 +31,7 @@ class AgreedLayout(NamedTuple):
     compressors: Sequence[AnyCompressor]
 
 
-def can_go_ahead(context: Context, state: State, x: Buckets) -> bool:
+def can_go_ahead(context: RoundContext, state: RoundState, x: Buckets) -> bool:
     """Tell whether the next round has the agreed layout, and a thread can wait for its check."""
     agreed = context.transport.agreed
     if agreed is None or list(agreed.compressors) != list(state.compressors):
@@ -47,16 +47,16 @@ def can_go_ahead(context: Context, state: State, x: Buckets) -> bool:
     return has_thread and context.transport.size > 1 and not needs_headers_now
 
 
-def send_filler(context: Context, headers: Sequence[Header]) -> None:
+def send_filler(context: RoundContext, headers: Sequence[Header]) -> None:
     """Send a dummy payload that matches the messages of the ranks that sent ahead."""
     if (ahead := next((header for header in headers if header.is_ahead), None)) is None:
         return
     method, x, compressors = context.transport.agreed
     context = replace(context, method=method)
-    state = State(BufferStore(), exchanges=int(ahead.exchanges), compressors=compressors)
+    state = RoundState(exchanges=int(ahead.exchanges), compressors=compressors)
     write_back = write_back_for(method, background=True)(x, None, BufferStore())
     part = parts.part_of(context, state)
     part = part._replace(size=int(ahead.parts), steps=1, bits=int(ahead.bits))
-    flight = Flight(context, state, plan(context, state, x, part), write_back)
-    flight.launch()
-    flight.wait()
+    pending = PendingRound(context, state, plan(context, state, x, part), write_back)
+    pending.launch()
+    pending.wait()

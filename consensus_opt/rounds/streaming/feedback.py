@@ -7,18 +7,22 @@ The reference copy must be bitwise identical on all ranks. So each header has a 
 the workers rebuild it if the checksums differ.
 """
 
+from dataclasses import replace
+
 import torch
 from torch import Tensor
 
-from consensus_opt.rounds.context import Context
+from consensus_opt.rounds.context import RoundContext
 from consensus_opt.rounds.plan import Plan
-from consensus_opt.rounds.state import State
+from consensus_opt.rounds.state import RoundState
 from consensus_opt.rounds.streaming import writes
 from consensus_opt.rounds.streaming.parts import repeats
 
 
-def observe(context: Context, state: State, plan: Plan) -> tuple[State, Tensor | None]:
-    """Return the new state, and the gate through which the round reaches the parameters.
+def observe(
+    context: RoundContext, state: RoundState, plan: Plan
+) -> tuple[RoundState, Tensor | None]:
+    """Return the new state, and a flag that tells whether the round may change the parameters.
 
     A reference that is stale or split would move values that the script has written, and scatter
     the workers. Such a round is not applied, and the next one makes a new reference.
@@ -30,11 +34,11 @@ def observe(context: Context, state: State, plan: Plan) -> tuple[State, Tensor |
     cost = writes.interval(context.method, plan.part)
     is_stale = is_written and writes.are_rare(state.steering, cost)
     ends_step = not repeats(context, state)
-    state = state._replace(steering=writes.with_debt(state.steering, cost, is_written, ends_step))
+    state = replace(state, steering=writes.with_debt(state.steering, cost, is_written, ends_step))
     if is_written:
-        state = state._replace(writes=state.writes._replace(is_pending=None))
+        state = replace(state, writes=state.writes._replace(is_pending=None))
     if is_split and context.job.is_rank_0:
-        context.diagnostics.warn_once(
+        context.warn_once(
             "split",
             f"the ranks' references of the compression differ at step {plan.clock}, and are "
             "rebuilt with one broadcast of the model. They were loaded from different checkpoints, "
@@ -44,14 +48,14 @@ def observe(context: Context, state: State, plan: Plan) -> tuple[State, Tensor |
         steering, jumps = writes.with_lag(state.steering, reading)
         if context.method.follows_link and not reading.lag:  # a new reference's rounding is no jump
             steering = steering._replace(lag=None)
-        state = state._replace(steering=steering)
+        state = replace(state, steering=steering)
         is_stale |= jumps or is_split
     if is_stale and state.compressors:
         if is_written and context.job.is_rank_0:
             context.diagnostics.count_rebuild(context.method.follows_link)
         if state.model_compressor is not None:
             state.model_compressor.reset()
-        return state._replace(compressors=()), torch.tensor(False, device="cpu")
+        return replace(state, compressors=()), torch.tensor(False, device="cpu")
     # A round that was in flight for several steps has seen several searches.
     is_found = state.writes.is_pending if context.method.round_trip > 1 else state.writes.is_new
     if is_found is None or plan.part.is_awaited:
@@ -59,7 +63,7 @@ def observe(context: Context, state: State, plan: Plan) -> tuple[State, Tensor |
     return state, ~is_found if writes.are_rare(state.steering, cost) else None
 
 
-def _steered(context: Context, state: State, plan: Plan) -> State:
+def _steered(context: RoundContext, state: RoundState, plan: Plan) -> RoundState:
     """Update the control, and DPPF's radius and drift."""
     assert plan.measured is not None
     method = context.method
@@ -77,5 +81,5 @@ def _steered(context: Context, state: State, plan: Plan) -> State:
     if method.force.radius is not None and method.measures_updates:
         ends_period = plan.part.number + 1 == plan.part.total
         drift = state.drift.after_step(plan.measured.updates, reading.norm, ends_period)
-        state = state._replace(drift=drift)
-    return state._replace(steering=steering)
+        state = replace(state, drift=drift)
+    return replace(state, steering=steering)

@@ -67,7 +67,7 @@ class Scalars(NamedTuple):
 _GRADIENT_START = _POSITION + _UPDATE
 _SKETCHES = _GRADIENT_START + data_skew.WIDTH
 WIDTH = _SKETCHES + len(Scalars._fields)
-"""The fp32 values of a measurement; an even number, because they are sent as fp64."""
+"""The fp32 values of a measurement, which have to fill ``worker.check.MEASUREMENTS``."""
 
 
 class Measured(NamedTuple):

@@ -4,27 +4,27 @@ from consensus_opt.compression.parameters import model_compressor
 from consensus_opt.compression.parameters.model import Probe, Runs
 from consensus_opt.compression.parameters.plain import Part
 from consensus_opt.methods import tuning
-from consensus_opt.rounds.context import Context
-from consensus_opt.rounds.state import State
+from consensus_opt.rounds.context import RoundContext
+from consensus_opt.rounds.state import RoundState
 from consensus_opt.transports.buckets import Buckets
 
 
-def is_awaited(context: Context, state: State) -> bool:
+def is_awaited(context: RoundContext, state: RoundState) -> bool:
     """Tell whether the step blocks until its round is applied."""
     return context.method.steering is not None and state.steering.exchanges > 0
 
 
-def repeats(context: Context, state: State) -> bool:
+def repeats(context: RoundContext, state: RoundState) -> bool:
     """Tell whether control wants one more exchange in this round."""
     return context.method.steering is not None and state.steering.made > 0
 
 
-def cycle(context: Context, state: State) -> int:
+def cycle(context: RoundContext, state: RoundState) -> int:
     """Return how often the model was sent. As the graph's phase, it gives each part all phases."""
     return state.exchanges // context.method.cycle
 
 
-def part_of(context: Context, state: State) -> Part:
+def part_of(context: RoundContext, state: RoundState) -> Part:
     """Return the parts whose turn it is; they end before those that are still in flight."""
     method = context.method
     if (parts := method.parts) is None:
@@ -51,12 +51,12 @@ def part_of(context: Context, state: State) -> Part:
     )
 
 
-def normalizes(context: Context, state: State) -> bool:
+def normalizes(context: RoundContext, state: RoundState) -> bool:
     """Tell whether this rank's optimizer is adaptive, as measured or else by its settings."""
     return context.engine.is_adaptive() if state.normalizes is None else state.normalizes
 
 
-def probe(context: Context, state: State, x: Buckets, sample: Runs) -> Probe:
+def probe(context: RoundContext, state: RoundState, x: Buckets, sample: Runs) -> Probe:
     """Measure the compressor of the whole model, if the method has one."""
     if (kind := model_compressor(context.method.compress)) is None:
         return Probe()
@@ -65,7 +65,7 @@ def probe(context: Context, state: State, x: Buckets, sample: Runs) -> Probe:
     return compressor.probe(context.transport, x, is_gossip, sample, cycle(context, state))
 
 
-def strength(state: State, pull: float, push: float) -> float:
+def strength(state: RoundState, pull: float, push: float) -> float:
     """Return ``pull - push / radius``. A radius common to all workers leaves their mean alone."""
     radius = state.steering.radius
     return max(pull - push / radius, tuning.MIN_STRENGTH) if radius else pull

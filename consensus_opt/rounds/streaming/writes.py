@@ -25,9 +25,9 @@ from torch import Tensor
 from consensus_opt.compression.parameters.plain import Part
 from consensus_opt.methods import Method
 from consensus_opt.methods.steering_state import Reading, SteeringState
-from consensus_opt.rounds.context import Participants
-from consensus_opt.rounds.probes import Searched
+from consensus_opt.rounds.context import RoundParticipants
 from consensus_opt.transports.tensors import start_copy_to_device
+from consensus_opt.worker.searched import Searched
 
 _DECAY = 0.9
 """Writes and jumps are remembered for about ten steps."""
@@ -59,14 +59,14 @@ class Writes(NamedTuple):
     """
 
     sums: Tensor | None = None
-    source: Participants | None = None
+    source: RoundParticipants | None = None
     weights: Tensor | None = None
     recent: Tensor | None = None
     is_new: Tensor | None = None
     is_pending: Tensor | None = None
     changed: Tensor | None = None
 
-    def noted(self, parameters: Participants) -> Writes:
+    def noted(self, parameters: RoundParticipants) -> Writes:
         """Return the state with the current values as those to compare with."""
         if not (views := parameters.searched.views):
             return Writes()
@@ -74,7 +74,7 @@ class Writes(NamedTuple):
         weights = self.weights if self.source is parameters else _weights(views, sums.device)
         return self._replace(sums=sums, source=parameters, weights=weights, is_new=None)
 
-    def compared(self, parameters: Participants, is_first: bool) -> Writes:
+    def compared(self, parameters: RoundParticipants, is_first: bool) -> Writes:
         """Search; a write after the first step with this set of parameters counts as routine."""
         searched = parameters.searched
         if self.source is not parameters:  # after a load, or tensors may have new memory

@@ -53,7 +53,7 @@ class Training:
             self.before_step(step, self.save)
             self.step(step)
             self.after_step(step)
-        self.optimizer.workers.keeper.drain()
+        self.optimizer.workers.own.drain()
 
     def before_step(self, step: int, save: Callable[[], None] = lambda: None) -> None:
         plan = self.plan

@@ -11,14 +11,14 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from consensus_opt import ConsensusOptimizer, PeerError, local_sgd, quantized_gradients
 from consensus_opt.backends import stores
 from consensus_opt.patching import wrap
-from consensus_opt.rounds.keeper import Keeper
+from consensus_opt.worker.worker import Worker
 from tests.distributed.backends.test_dead_ranks import fail
 from tests.prefix.test_local_steps import adam, network, train
 from tests.support.harness import run_ranks_loosely, side_by_side
 
 TIMEOUTS = {"kill": timedelta(hours=1), "stop": timedelta(seconds=8)}
 """A death has to be noticed without the timeout."""
-MOMENTS = {"before connecting": (Keeper, "take_over"), "while connecting": (dist, "new_group")}
+MOMENTS = {"before connecting": (Worker, "take_over"), "while connecting": (dist, "new_group")}
 
 
 class Case(NamedTuple):

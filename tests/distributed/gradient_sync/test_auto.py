@@ -63,7 +63,7 @@ class Job:
         else:
             options = {"model": self.model, "replica_size": size, "telemetry": sink}
             self.optimizer = ConsensusOptimizer(inner, method, **options)
-        self.exchange = self.optimizer.workers.keeper.exchange
+        self.exchange = self.optimizer.workers.own.exchange
 
     def train(self, steps: int) -> Job:
         for _ in range(steps):

@@ -106,7 +106,7 @@ def an_optimizer_that_one_rank_loads_is_found(rank: int) -> None:
 @CHECKS.add
 def the_summary_reads_a_check_that_no_step_has_read(rank: int) -> None:
     optimizer = train(as_with_nccl, rank, 2, odd=[1])
-    (comparison,) = optimizer._keeper.exchange.checker.comparisons
+    (comparison,) = optimizer._worker.exchange.checker.comparisons
     pending, *_ = comparison._gather
     pending.wait()
     with warning_of(rank, "step 2 found that worker 1"):

@@ -74,7 +74,7 @@ class Job:
     @property
     def whole_matrices(self) -> int:
         """How many of the matrices travel in 4 bits."""
-        groups = self.optimizer.workers.keeper.exchange.groups
+        groups = self.optimizer.workers.own.exchange.groups
         return sum(len(each.members) - len(each.matrices) for each in groups)
 
     @property

@@ -36,7 +36,7 @@ from consensus_opt import (
 from consensus_opt.backends import failure_detection
 from consensus_opt.backends.ddp_hook import find_hook
 from consensus_opt.gradient_sync import ddp as quantized
-from consensus_opt.rounds.agreement import agree
+from consensus_opt.worker import checks
 from consensus_opt.worker.log import run_log
 from tests.support.harness import run_ranks, run_ranks_loosely
 from tests.support.launchers import Checks
@@ -494,7 +494,7 @@ def a_later_ddp_without_init_sync_starts_from_rank_0(rank: int) -> None:
 def the_start_sends_only_what_has_changed_since_ddp_sent_the_model(rank: int) -> None:
     ddp = DDP(model := network())
     model[3].bias.data += rank
-    with mock.patch.object(agree, "broadcast", wraps=agree.broadcast) as sent:
+    with mock.patch.object(checks, "broadcast", wraps=checks.broadcast) as sent:
         ConsensusOptimizer(torch.optim.SGD(model.parameters()), FOUR_BITS, model=ddp)
     assert sum(call.args[1].nbytes for call in sent.call_args_list) == model[3].bias.nbytes
     assert torch.equal(flat(model), flat(network()))

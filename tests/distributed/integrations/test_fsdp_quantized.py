@@ -249,7 +249,7 @@ def each_rank_keeps_its_buffers(rank: int) -> None:
 def buckets_start_during_the_backward_pass(rank: int) -> None:
     model = sharded(pairs())
     train(model, optimizer := wrap(model), rank, [0])
-    exchange, counts = optimizer._keeper.exchange, []
+    exchange, counts = optimizer._worker.exchange, []
     before = exchange.count
     x = batch(rank, 1)[0].requires_grad_()
     model.first.register_full_backward_pre_hook(lambda *_: counts.append(exchange.count))
@@ -283,7 +283,7 @@ def the_newest_optimizer_decides_what_is_sent(rank: int) -> None:
     model = sharded(pairs())
     first, second = wrap(model), wrap(model)
     train(model, second, rank, [0])
-    assert first._keeper.exchange.count == 0 < second.bytes_sent
+    assert first._worker.exchange.count == 0 < second.bytes_sent
     train(model, wrap(model, local_sgd(9)), rank, [1])
     assert not torch.equal(*of_replicas(shards_of(model)))
     ways = {"transport": second.transport, "shards": second.workers.shards}

@@ -16,7 +16,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from benchmarks.quality.released_rule import capped_rate
 from consensus_opt import (
     ConsensusOptimizer,
     NotFiniteError,
@@ -28,6 +27,7 @@ from consensus_opt import (
 from consensus_opt.integrations.torch_distributed import TorchTransport
 from consensus_opt.transports import HierarchicalTransport, Transport
 from tests.support.as_named import as_named
+from tests.support.earlier_rules import capped_rate
 from tests.support.harness import RankFailed, run_ranks
 from tests.support.problems import random_rows
 from tests.support.thoroughness import crossed, time_limit

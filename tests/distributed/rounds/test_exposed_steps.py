@@ -23,7 +23,7 @@ def trained(rank: int, exposed: set[int]) -> Tensor:
             ddp(torch.randn(8, 64)).square().mean().backward()
         optimizer.step()
         if clock + 1 in exposed:
-            optimizer._keeper.expose()
+            optimizer._worker.expose()
         assert bool(stopwatch.running and stopwatch.running.is_exposed) == (clock + 1 in exposed)
     optimizer.synchronize()
     return nn.utils.parameters_to_vector(model.parameters()).detach()

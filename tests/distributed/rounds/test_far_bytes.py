@@ -15,6 +15,7 @@ from consensus_opt import ConsensusOptimizer, checkpoint
 from consensus_opt.prefix import patches
 from consensus_opt.prefix.options import read_method
 from consensus_opt.rounds.streaming import meter
+from consensus_opt.worker.check import MEASUREMENTS
 from consensus_opt.worker.handshake import Header
 from tests.support.harness import run_ranks
 from tests.support.wire import Wire
@@ -174,4 +175,5 @@ def test_under_the_prefix_only_a_start_from_different_seeds_sends_a_model(text: 
 
 
 def test_a_header_has_the_size_that_the_manual_gives() -> None:
-    assert 8 * len(Header._fields) + 4 * meter.WIDTH == HEADER_BYTES
+    assert meter.WIDTH == MEASUREMENTS
+    assert 8 * len(Header._fields) + 4 * MEASUREMENTS == HEADER_BYTES

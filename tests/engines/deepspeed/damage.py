@@ -14,8 +14,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from consensus_opt.engines.deepspeed.checkpoints import new_shards
 from consensus_opt.integrations.deepspeed import consensus_of, initialize, mean_state_dict
-from consensus_opt.integrations.deepspeed.checkpoints import new_shards
 from consensus_opt.prefix.deepspeed import to_plain as deepspeed_to_plain
 from tests.engines.deepspeed.rank import config, loss_of, make, rank, train, weights
 from tests.engines.deepspeed.scripts import flat

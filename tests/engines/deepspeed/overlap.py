@@ -15,7 +15,8 @@ from deepspeed.runtime.zero.stage_1_and_2 import DeepSpeedZeroOptimizer
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from consensus_opt.integrations.deepspeed import gradients, initialize
+from consensus_opt.engines.deepspeed import gradients
+from consensus_opt.integrations.deepspeed import initialize
 from tests.engines.deepspeed.quantized import (
     PAIRS,
     assert_equal_on_all_ranks,

@@ -15,11 +15,11 @@ from deepspeed.moe.layer import MoE
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from consensus_opt.engines.deepspeed import gradients as _gradients
+from consensus_opt.engines.deepspeed.slices import find_slices
 from consensus_opt.gradient_sync import buckets as gradient_buckets
 from consensus_opt.gradient_sync.reference import Reference
 from consensus_opt.integrations.deepspeed import consensus_of, initialize
-from consensus_opt.integrations.deepspeed import gradients as _gradients
-from consensus_opt.integrations.deepspeed.slices import find_slices
 from tests.engines.deepspeed.jobs import OFFLOAD
 from tests.engines.deepspeed.rank import config, loss_of, overflow, sgd, train, weights
 from tests.support.engines import freeing, is_lowest_deepspeed
@@ -38,7 +38,7 @@ def make(stage: int, dtype: str = "fp32", model: Any = None, **more: Any) -> Any
 
 
 def exchange_of(engine: Any) -> Any:
-    return consensus_of(engine)._keeper.exchange
+    return consensus_of(engine)._worker.exchange
 
 
 def assert_identical(engine: Any) -> None:

@@ -89,7 +89,7 @@ def test_periods_follow_the_schedulers_learning_rate_and_rounds_are_recorded(
     method = quadratic_sync(0.1, min_period=1)
 
     def schedule(optimizer: Any) -> Any:
-        optimizer._keeper.monitor.sinks = (lambda record: steps.append(record.step),)
+        optimizer._worker.monitor.sinks = (lambda record: steps.append(record.step),)
         return torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.7)
 
     expected = stacked(4, method, steps=12, total=None, schedule=schedule)[-1]

@@ -14,8 +14,8 @@ import torch
 from torch import nn
 
 from consensus_opt import ConsensusOptimizer, StackedTransport, dppf, gossip_sgd, local_sgd
-from consensus_opt.integrations.autopatch import block as deepspeed_block
-from consensus_opt.integrations.deepspeed import config as configuration
+from consensus_opt.engines.deepspeed import block as deepspeed_block
+from consensus_opt.engines.deepspeed import config as configuration
 from consensus_opt.integrations.deepspeed import initialize
 from consensus_opt.methods import recipes
 from consensus_opt.methods.averaging import AllReduce, FlatMean, Leader, MovingCentre

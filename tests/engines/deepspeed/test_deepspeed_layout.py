@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from consensus_opt.checkpoint import folders
-from consensus_opt.integrations.deepspeed.checkpoints import layout
+from consensus_opt.engines.deepspeed.checkpoints import layout
 from consensus_opt.migrations import deepspeed_folders
 from consensus_opt.transports import SoloTransport
 from tests.support.disks import MOUNTS, before_each_change, hidden_in, killed_copies, mount

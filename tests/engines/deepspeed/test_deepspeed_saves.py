@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from consensus_opt.checkpoint.marks import NO_MARK, marked
-from consensus_opt.integrations.deepspeed.checkpoints import checksums, layout, saves
+from consensus_opt.engines.deepspeed.checkpoints import checksums, layout, saves
 
 MODEL = "mp_rank_00_model_states.pt"
 SHARD = "zero_pp_rank_{}_mp_rank_00_optim_states.pt"

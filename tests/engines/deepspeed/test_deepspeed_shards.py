@@ -21,7 +21,7 @@ from consensus_opt import (
     local_sgd,
     mgrawa,
 )
-from consensus_opt.integrations.deepspeed.config import LOCAL_SIZES, replica_size
+from consensus_opt.engines.deepspeed.config import LOCAL_SIZES, replica_size
 from tests.engines.deepspeed.jobs import SHARDED_METHODS, Reports, launch
 from tests.support.problems import DTYPES, gradient, mlp
 from tests.support.shared_jobs import needs, selected

@@ -19,7 +19,7 @@ def fetch(rank: int, folder: Path) -> list[str]:
     """Each rank has one shard on its own disk; that of rank 1 holds a foreign object."""
     from deepspeed.runtime.fp16.loss_scaler import DynamicLossScaler
 
-    from consensus_opt.integrations.deepspeed.checkpoints import conversion
+    from consensus_opt.engines.deepspeed.checkpoints import conversion
 
     disk, target = folder / f"disk {rank}", folder / f"fetched {rank}"
     for each in disk, target:

@@ -11,7 +11,8 @@ import deepspeed
 import torch
 import torch.distributed as dist
 
-from consensus_opt.integrations.deepspeed import EngineOptimizer, consensus_of, initialize
+from consensus_opt.engines.deepspeed.optimizer import EngineOptimizer
+from consensus_opt.integrations.deepspeed import consensus_of, initialize
 from tests.engines.deepspeed.rank import (
     DTYPES,
     MEAN,

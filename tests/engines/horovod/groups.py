@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from consensus_opt import ConsensusOptimizer, controlled_streaming, local_sgd, streaming
-from consensus_opt.backends import horovod_gloo
+from consensus_opt.backends.horovod import gloo as horovod_gloo
 from tests.engines.horovod.rank import (
     FOUR,
     FOUR_OVER_MPI,
@@ -93,7 +93,7 @@ def without_route() -> Iterator[None]:
 def without_gloo_on_rank_1() -> Iterator[None]:
     with (
         mock.patch.dict(os.environ, {"GLOO_SOCKET_IFNAME": "absent0"} if hvd.rank() == 1 else {}),
-        mock.patch("consensus_opt.backends.horovod_gloo.CONNECT_SECONDS", 0.5),
+        mock.patch("consensus_opt.backends.horovod.gloo.CONNECT_SECONDS", 0.5),
     ):
         yield
 

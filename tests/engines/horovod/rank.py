@@ -78,7 +78,7 @@ def wrap(optimizer: Any, method: Any = MEAN, **options: Any) -> hvd.DistributedO
 
 def process_set(*ranks: int) -> Any:
     """Add a process set, unless ``replica_size`` or another test has."""
-    return import_module("consensus_opt.backends.horovod")._process_set(list(ranks))
+    return import_module("consensus_opt.backends.horovod.transport")._process_set(list(ranks))
 
 
 def sgd(model: nn.Module, **options: Any) -> torch.optim.SGD:

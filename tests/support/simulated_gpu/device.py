@@ -33,10 +33,8 @@ from consensus_opt.compression.gradients import self_check as quantized_check
 from consensus_opt.compression.parameters import fused, self_check
 from consensus_opt.compression.parameters.blocks import ADDRESSABLE
 from consensus_opt.compression.parameters.signs import BLOCK
-from consensus_opt.gradient_sync import stages
-from consensus_opt.optimizer.identical import steps
-from consensus_opt.rounds import link_timer
-from consensus_opt.rounds.agreement import check
+from consensus_opt.gradient_sync import stages, worker
+from consensus_opt.rounds import check, link_timer
 from consensus_opt.transports import pipeline
 from tests.support.simulated_gpu.allocator import Allocation, Allocator
 from tests.support.simulated_gpu.caching import CachedResult, is_repeatable, layout_of
@@ -143,7 +141,7 @@ class SimulatedGPU:
         vars(self_check)["has_kernels"] = lambda _: self.has_kernels
         vars(fused)["launch"] = self._launch_fused
         vars(quantized_check)["has_kernels"] = lambda _: self.has_kernels
-        vars(steps)["has_kernels"] = lambda _: self.has_kernels
+        vars(worker)["has_kernels"] = lambda _: self.has_kernels
         vars(quantized_fused)["launch"] = self._launch_quantized
         executor = SimpleNamespace(submit=self._submit, shutdown=lambda wait: None)
         vars(pipeline)["ThreadPoolExecutor"] = lambda _: executor

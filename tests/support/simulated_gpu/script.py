@@ -113,7 +113,7 @@ class Script(Cluster):
     def _distance(self) -> float:
         """Return a distance that is inversely proportional to what the rounds send."""
         method = self.optimizer.method
-        steering = self.optimizer._keeper.state.steering
+        steering = self.optimizer._worker.state.steering
         if method.steering is None or not (steering.target and steering.level):
             return 0.0
         sent = steering.level * (_LOW_RANK_GAIN if method.compress == "low_rank" else 1)

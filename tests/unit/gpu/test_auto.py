@@ -100,7 +100,7 @@ def _captures_after_a_choice(_: int, first: float, then: float) -> tuple[list[st
     script = Script(auto(), first, shapes=SHAPES)
     script.train(10)
     script.set_link(then)
-    while script.optimizer.workers.keeper.exchange._next is None:
+    while script.optimizer.workers.own.exchange._next is None:
         script.plain_step()
     script.records.clear()
     graph = Graph(script.gpu)

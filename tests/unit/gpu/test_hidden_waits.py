@@ -83,7 +83,7 @@ def laps(_: int) -> tuple[list[Lap], int, set[str]]:
         stopwatch.stop(clock)
         stopwatch.start(clock, DEVICE)
         if clock == 4:
-            script.optimizer._keeper.expose()
+            script.optimizer._worker.expose()
         host_waits += script.gpu.log.total()
     torch.cuda.synchronize()
     return stopwatch.take(), host_waits, script.gpu.races

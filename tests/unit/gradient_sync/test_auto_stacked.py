@@ -12,8 +12,8 @@ from consensus_opt import JsonLines, Method, auto, controlled_streaming, local_s
 from consensus_opt.cli import main
 from consensus_opt.integrations.from_json import method_from_json
 from consensus_opt.methods.description.writing import described
-from consensus_opt.rounds.state_dict.format import METHOD
 from consensus_opt.simulation import Simulation
+from consensus_opt.worker.saved_state import METHOD
 from tests.support.low_rank_gradients import batch, log_lines, network
 
 

@@ -8,7 +8,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from benchmarks.quality.released_rule import capped_rate
 from consensus_opt import (
     Method,
     controlled_streaming,
@@ -17,6 +16,7 @@ from consensus_opt import (
     streaming,
 )
 from tests.support.as_named import as_named
+from tests.support.earlier_rules import capped_rate
 from tests.support.noise import ADAM, SGD, Run
 from tests.support.problems import same
 from tests.support.thoroughness import crossed

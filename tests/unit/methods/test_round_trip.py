@@ -35,7 +35,7 @@ def test_control_takes_the_steps_of_a_round_as_one() -> None:
     steps = []
     for round_trip in 1, 4:
         run = Run(controlled_streaming(round_trip=round_trip), shapes=[(4000,)]).train(80)
-        state = run.optimizer._keeper.state.steering
+        state = run.optimizer._worker.state.steering
         steps.append(state.step / state.step_weight)
     assert steps[1] / steps[0] == pytest.approx(2, rel=0.15)  # the root of 4, for noise
 

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import consensus_opt as co
-from consensus_opt.integrations.autopatch import block
+from consensus_opt.engines.deepspeed import block
 from consensus_opt.integrations.from_json import as_method, method_from_json
 from consensus_opt.methods.description.calls import RECIPES, as_call, keys_of
 from consensus_opt.methods.description.reading import rebuild

@@ -21,9 +21,10 @@ from consensus_opt import (
 )
 from consensus_opt.compression.checksums import checksum
 from consensus_opt.methods.schedules import Constant
-from consensus_opt.rounds import finite, reference
+from consensus_opt.rounds import reference
 from consensus_opt.transports import SoloTransport
 from consensus_opt.transports.tensors import searched_views
+from consensus_opt.worker import finite
 from tests.support.as_named import as_named
 from tests.support.problems import random_rows, same, stacked
 

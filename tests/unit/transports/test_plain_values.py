@@ -107,5 +107,5 @@ def test_the_package_unpickles_nothing_but_the_checkpoints_of_deepspeed() -> Non
         for path in PACKAGE.rglob("*.py")
         for name in unpickling(path.read_text())
     }
-    folder = "integrations/deepspeed/checkpoints"
+    folder = "engines/deepspeed/checkpoints"
     assert found == {(f"{folder}/{file}", "torch.load") for file in READ_CHECKPOINTS}

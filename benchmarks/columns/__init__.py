@@ -1,1 +1,0 @@
-"""What column scales do for quantized gradients, and what they cost."""

@@ -1,1 +1,0 @@
-"""Low-rank messages against signs, on simulated workers."""

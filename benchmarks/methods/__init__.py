@@ -1,1 +1,0 @@
-"""Study: every method of the package on one small task."""

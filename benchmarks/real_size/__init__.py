@@ -1,1 +1,0 @@
-"""ResNet-50 and ViT-B/16 at their real size: accuracy, and whole jobs by the clock."""

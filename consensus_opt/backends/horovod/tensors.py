@@ -1,0 +1,26 @@
+"""Spares the link the tensors of ``hvd.broadcast_parameters`` that no rank lacks."""
+
+from typing import Any
+
+from torch import Tensor
+
+from consensus_opt.backends.horovod.transport import allgather_values
+from consensus_opt.compression.checksums import checksum
+from consensus_opt.transports.tensors import can_be_averaged
+
+
+def without_equal(params: Any) -> Any:
+    """Leave out the tensors that all ranks have already; collective over the whole job."""
+    if not isinstance(params, dict | list):  # Horovod refuses it
+        return params
+    if isinstance(params, list):  # unnamed calls would not match: see horovod_guards.py
+        params = [p if isinstance(p, tuple) else (f"unnamed {i}", p) for i, p in enumerate(params)]
+    named = sorted(params.items()) if isinstance(params, dict) else params
+    own = {
+        name: (each.shape, each.stride(), each.dtype, int(checksum(each)))
+        for name, each in named
+        if isinstance(each, Tensor) and can_be_averaged(each)
+    }
+    of_ranks = allgather_values(own, "checksums")
+    equal = {name for name in own if all(each.get(name) == own[name] for each in of_ranks)}
+    return [(name, each) for name, each in named if name not in equal]

@@ -1,1 +1,0 @@
-"""Checks that the ranks make the same collective call, with the same method and parameters."""

@@ -1,1 +1,0 @@
-"""The state of rounds in a checkpoint: its ``format`` and its ``keys``."""
