@@ -28,9 +28,10 @@ type Named = Mapping[str, Tensor]
 
 
 def divide(tensors: Named, most: int = 0) -> Iterator[list[str]]:
-    """Yield the names in each bucket of ``most`` values, or of a size that suits these tensors.
+    """Divide tensors into buckets, and yield the names in each bucket.
 
-    Empty shards are left out.
+    A bucket of several tensors holds at most ``most`` values; 0 chooses a limit that suits the
+    total size. Empty tensors, such as a rank's empty shard of a parameter, are left out.
     """
     most = most or min(BUCKET_VALUES, bucket_values(sum(each.numel() for each in tensors.values())))
     nonempty = {name: each for name, each in tensors.items() if each.numel()}
@@ -41,12 +42,13 @@ def start_bucket(
     exchange: Exchange,
     gradients: Named,
     wholes: Named | None = None,
-    parameters: Sequence[Any] = (),
+    parameters: Sequence[Tensor] = (),
 ) -> Bucket:
     """Copy gradients into a bucket in row-major order, and start to average it.
 
-    For a gradient that is a flat slice of a parameter, as under ZeRO, ``wholes`` has a tensor like
-    the whole parameter, from which its columns follow. ``parameters`` is as for the exchange.
+    Under ZeRO a gradient may be a flat slice of its parameter. ``wholes`` then gives a tensor with
+    the shape of the whole parameter, which determines the length of the rows. ``parameters`` is
+    passed on to :meth:`Exchange.start`.
     """
     like = {name: each.contiguous() for name, each in gradients.items()}
     described = [Gradient.of(name, (wholes or like)[name], like[name].numel()) for name in like]
@@ -92,7 +94,7 @@ class HookedAverager:
         self._repeated: set[str] = set()  # gradients that have arrived more than once
         self._plan: list[list[str]] = []  # the names in each bucket
         self._started: list[Bucket] = []
-        self._streams: set[Any] = set()
+        self._streams: set[torch.cuda.Stream] = set()
         self._undo = ExitStack()
         self.has_run = False
         for parameter in self._parameters.values():
@@ -112,8 +114,11 @@ class HookedAverager:
         return False
 
     @torch.no_grad()
-    def _arrive(self, parameter: Any) -> None:
-        """Start the buckets that are complete, in the order that all replicas have planned."""
+    def _arrive(self, parameter: Tensor) -> None:
+        """Note that a parameter's gradient is ready, and start the buckets that are complete.
+
+        Buckets start only in the planned order, which is the same on all replicas.
+        """
         if not self._arrived:
             self._make_plan()
         name = self._names[id(parameter)]
@@ -136,7 +141,10 @@ class HookedAverager:
         self._arrived.setdefault(name, len(self._arrived))
 
     def before_update(self) -> None:
-        """Finish a reduction that ran outside of a backward pass, and skipped some parameters."""
+        """Finish the averaging if the engine has reduced gradients outside of a backward pass.
+
+        If such a reduction has skipped some parameters, no hook could tell that it was over.
+        """
         self._repeated = set(self._arrived)  # the script may have changed them since
         self._end_pass()
 
@@ -181,7 +189,7 @@ class HookedAverager:
         compared.wait()
 
     def _agree(self) -> set[str]:
-        """Compare the replicas' passes, and return the gradients that any of them reduced twice.
+        """Gather what each replica's pass has done; return the gradients that any reduced twice.
 
         A parameter that only other replicas have used gets a gradient. The next pass plans its
         buckets in the order in which the gradients have arrived on the first replica.

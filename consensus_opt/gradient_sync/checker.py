@@ -21,9 +21,9 @@ class PassTimes(NamedTuple):
     """The seconds from the end of one backward pass to the end of the next.
 
     Attributes:
-        number: That of the later pass; 0 if none has been timed.
-        busy: Those in which the rank has computed.
-        waiting: Those in which it has waited for our messages.
+        number: The number of the later pass; 0 if no pass has been timed.
+        busy: The seconds in which the rank has computed.
+        waiting: The seconds in which it has waited for this package's messages.
     """
 
     number: int = 0
@@ -36,18 +36,21 @@ class PassTimes(NamedTuple):
 
 
 class Checker:
-    """What an optimizer or a hook tells the comparisons of its exchange.
+    """The settings and results that all comparisons of one exchange share.
+
+    A comparison checks that the workers are identical, in a small message at the end of a pass. The
+    same message carries the times of the passes for ``auto()`` and for the log.
 
     Attributes:
         is_on: Whether each pass sends a message. All ranks must agree on it.
-        compares: Whether those messages compare checksums; ``auto()`` needs them anyway.
+        compares: Whether the messages have checksums; ``auto()`` sends them even without.
         expects_identical: False while another method has left the workers apart.
         step: The number of the current step.
         names: The names of parameters by their ``id``, in the order of the model.
         stored_values: Returns the tensors that hold a parameter's values on this rank, for those
             parameters that an engine shards itself, or for which it keeps master weights.
         comparisons: A ``Comparison`` for each source of buckets, such as each DDP.
-        own_times: What this rank's next message tells ``auto()`` on the other ranks.
+        own_times: This rank's times of its latest pass, which its next message carries.
         agreed_times: The times of all ranks in the latest messages, merged as ``Header`` does.
         is_urgent: Whether ``auto()`` needs the times of each pass, so that no message is left out.
         log: Gets the results, and the choices of ``auto()``.
@@ -68,7 +71,10 @@ class Checker:
         self.comparisons: WeakSet[Any] = WeakSet()
 
     def follow(self, method: Method, shards: Transport) -> None:
-        """Compare the ranks of the exchange and these other shards, if the method needs that."""
+        """Turn the messages on if the method needs them.
+
+        ``shards`` connects the ranks over which this worker's model is sharded.
+        """
         self.shards = shards
         self.compares = method.check_identical
         self.is_on = method.check_identical or method.auto is not None

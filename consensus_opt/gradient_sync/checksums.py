@@ -29,7 +29,7 @@ class HostCopy(NamedTuple):
     """A few values that are being copied to the CPU."""
 
     values: Tensor
-    event: Any  # marks the end of a copy from a GPU; otherwise None
+    event: Any  # a CUDA event that marks the end of a copy from a GPU; otherwise None
 
     @classmethod
     def start(cls, values: Tensor) -> HostCopy:

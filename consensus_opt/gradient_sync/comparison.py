@@ -38,9 +38,12 @@ from consensus_opt.worker.log.run_log import Difference
 
 INTERVAL = 128
 _EARLY = (2, 3, 5, 16)
-"""The passes that compare checksums, beside the multiples of ``INTERVAL``."""
+"""The numbers of the passes that compare checksums, in addition to multiples of ``INTERVAL``."""
 _AFTER_LOAD = (1, 3)
-"""The same, counted from a load. An optimizer's state shows in the weights only after an update."""
+"""The passes that compare checksums after a load, counted from the load.
+
+The second check is needed because an optimizer's state shows in the weights only after an update.
+"""
 _PATIENCE = 15
 """The passes for which a check waits for an update, which a script may also make by hand."""
 _NCCL_HEADER_INTERVAL = 4
@@ -64,7 +67,7 @@ class _LoadDetector:
     def has_unusual_writes(self, parameters: Sequence[Tensor]) -> bool:
         versions = list(map(version, parameters))
         writes = {now - before for now, before in zip(versions, self._versions, strict=False)}
-        seen = [sum(count in each for each in self._recent) for count in writes if count]
+        seen = [sum(count in earlier for earlier in self._recent) for count in writes if count]
         knows_routine = len(self._recent) > _ROUTINE  # until then, the early checks suffice
         self._versions = versions
         self._recent.append(writes)
@@ -82,7 +85,10 @@ class _Check:
 
 
 class Comparison:
-    """Compares the parameters of one source of buckets, the ``number``-th one of its exchange."""
+    """Checks that the parameters of one source of buckets, such as a DDP, are identical.
+
+    ``number`` orders the sources of one exchange, and must be the same on all ranks.
+    """
 
     def __init__(self, exchange: Exchange, number: int = 0) -> None:
         self.number = number
@@ -101,8 +107,9 @@ class Comparison:
     def start(self, parameters: Sequence[Tensor], has_data: bool = True) -> Pending:
         """Count a pass that has started all its buckets, and start its message; collective.
 
-        Wait for the result after the buckets, which ends the exchange's pass. All ranks list the
-        parameters in the same order.
+        Wait for the result after waiting for the buckets; that wait also calls
+        ``Exchange.end_pass``. All ranks must list the parameters in the same order. ``has_data`` is
+        False on a rank that has run out of data, and only shadows the pass.
         """
         if not parameters:
             return Done()
@@ -216,7 +223,7 @@ class Comparison:
         times = PassTimes(header.timed, header.computing / 1e6, header.waiting / 1e6)
         self._checker.agreed_times = times
         busy = enumerate(rows[:, -1].tolist())
-        self._checker.timer.of_workers = {worker: each / 1e6 for worker, each in busy if each}
+        self._checker.timer.of_workers = {worker: micros / 1e6 for worker, micros in busy if micros}
         if header.has_checksums:
             self._check = None
         if header.has_loaded:

@@ -5,6 +5,7 @@ from weakref import ref
 
 import torch
 import torch.distributed as dist
+from torch._C._distributed_c10d import GradBucket
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel as DDP
 
@@ -25,7 +26,11 @@ _CHUNK_BYTES_ALONE = 8 << 20
 
 
 class BucketHook:
-    """Hands the buckets of an exchange's ``number``-th DDP to that exchange."""
+    """The body of the communication hook of one DDP: it averages buckets through an exchange.
+
+    Several DDPs may share an exchange. ``number`` tells them apart, and must be the same on all
+    ranks, because it is part of the names of the gradients.
+    """
 
     def __init__(self, ddp: DDP, exchange: Exchange, number: int = 0) -> None:
         broadcast_when_needed(ddp)
@@ -40,11 +45,17 @@ class BucketHook:
         self._averaged: set[int] = set()  # the ids of the parameters that have been in a bucket
         self._chunks: dict[tuple[int, ...], list[list[Gradient]]] = {}  # by a bucket's parameters
         # The chunks of each bucket in flight, and the future through which DDP gets its buffer.
-        self._started: list[tuple[list[Pending], Any, torch.Tensor]] = []
+        self._started: list[
+            tuple[list[Pending], torch.futures.Future[torch.Tensor], torch.Tensor]
+        ] = []
         self._index = -1  # of this pass's latest bucket
 
-    def average(self, bucket: Any) -> Any:
-        """Start a bucket. The last one waits for all, so that errors reach ``backward()``."""
+    def average(self, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
+        """Start to average a bucket, and return the future through which DDP gets the mean.
+
+        The call for the last bucket of a pass waits for all buckets and completes their futures, so
+        that an error is raised from ``backward()``.
+        """
         flat = bucket.buffer()
         parameters = bucket.parameters()
         self._averaged.update(map(id, parameters))
@@ -68,6 +79,7 @@ class BucketHook:
         return future
 
     def _end_pass(self, ddp: DDP) -> None:
+        """Finish all buckets, and the check that the workers are identical; collective."""
         averaged = [p for p in ddp._module_parameters if id(p) in self._averaged]
         has_data = is_in_backward() or not ddp._join_config.enable
         compared = self._comparison.start(averaged, has_data)
@@ -77,13 +89,14 @@ class BucketHook:
             self.exchange.say(decision)
 
     def _start(self, flat: torch.Tensor, parameters: list[torch.Tensor]) -> list[Pending]:
-        """Start a large bucket in chunks; in DDP's first step one bucket has all gradients.
+        """Start a bucket in the exchange, in chunks if it is large; return a handle for each chunk.
 
-        When the buckets change, residuals are copied. Those of one chunk are then held twice, and
-        not those of the whole model. A gradient that is a chunk by itself keeps them in place.
+        In DDP's first step, one bucket has all gradients. When DDP then rebuilds its buckets, the
+        residuals are copied. With chunks, only the residuals of one chunk are held twice meanwhile,
+        instead of those of the whole model. A gradient that is a chunk by itself needs no copy.
 
-        On a GPU each chunk costs the host some launches. So DDP's usual buckets stay whole there,
-        which exceed their limit by their last gradient.
+        On a GPU each chunk costs the host some kernel launches. So DDP's usual buckets stay whole
+        there, although their last gradient may take them over the limit.
         """
         key = tuple(map(id, parameters))
         if key not in self._chunks:
@@ -93,11 +106,11 @@ class BucketHook:
                 most = max(most, flat.nbytes)
             self._chunks[key] = list(fill(gradients, most))
         chunks = self._chunks[key]
-        sizes = [sum(each.size for each in chunk) for chunk in chunks]
+        sizes = [sum(gradient.size for gradient in chunk) for chunk in chunks]
         values = torch.split(flat[: sum(sizes)], sizes)
         named = {self.names[id(p)]: p for p in parameters}
-        of_chunks = ([named[each.name] for each in chunk] for chunk in chunks)
-        return list(map(self.exchange.start, values, chunks, of_chunks, strict=True))
+        chunk_parameters = ([named[gradient.name] for gradient in chunk] for chunk in chunks)
+        return list(map(self.exchange.start, values, chunks, chunk_parameters, strict=True))
 
     def _finish(self) -> None:
         """Wait for all buckets in their order, and free each chunk's messages once it is done."""

@@ -28,9 +28,9 @@ class Header(NamedTuple):
         has_loaded: Whether something was loaded since the last message.
         has_checksums: Whether the message has its checksums, which a GPU may deliver later.
         timed: For ``auto()``, the number of the latest pass that all of the ranks have timed.
-        computing: The microseconds for which the slowest of them has computed in that pass.
-        waiting: The least that any of them has waited in it. The others have also waited for that
-            rank, and not only for the link.
+        computing: The microseconds for which the slowest rank has computed in that pass.
+        waiting: The fewest microseconds that any of the ranks has waited in that pass. Longer waits
+            include waiting for slower ranks, and not only for the link.
         busy: The microseconds for which the slowest of the ranks has computed in a recent step.
     """
 

@@ -1,8 +1,8 @@
 """The messages of one bucket under ``bits=32``: an all-reduce that quantizes nothing.
 
-Each node owns a slice of the bucket, and adds the nodes' values in their order. So unlike that of a
-ring, the result does not depend on the buckets, which DDP rebuilds after a resume. Two nodes swap
-the whole bucket, which takes the same bytes in one stage.
+Each node owns a slice of the bucket, and adds the nodes' values in the order of the nodes. So the
+result does not depend on the buckets, which DDP rebuilds after a resume; the result of a ring
+all-reduce would. Two nodes swap the whole bucket, which takes the same bytes in one stage.
 """
 
 from collections.abc import Sequence
@@ -56,7 +56,7 @@ class ExactMessages:
         inside.all_gather(self.flat)
 
     def simulate(self) -> None:
-        """Do what all workers do, for stacked workers: ``flat`` has a row for each."""
+        """Average a bucket of stacked workers in this process; ``flat`` has a row for each."""
         self.flat[:] = _mean(self.flat.unbind())
 
 

@@ -43,23 +43,26 @@ Creating them is collective, and the copy of an optimizer has to connect without
 
 
 class Exchange:
-    """Averages buckets of gradients over all ranks.
+    """Averages buckets of gradients over all ranks, and keeps their residuals between steps.
 
-    All ranks must start the same buckets, and wait for them, in the same order.
+    Call :meth:`connect` once, then :meth:`start` for each bucket, and wait for what it returns. All
+    ranks must start the same buckets, and wait for them, in the same order.
 
     Attributes:
-        inside: Reaches the ranks of this node, as ``across`` reaches this rank's counterparts.
+        inside: The transport between the ranks of this node.
+        across: The transport between this rank and its counterparts on the other nodes.
+        place: The numbers of nodes and ranks, and the position of this rank among them.
         bytes_sent: Payload that this process has sent to other nodes.
         plain_bytes: What an all-reduce of the same buckets would have sent to other nodes.
         is_under_ddp: Whether the buckets are DDP's, so that DDP would have sent exactly these.
         wait_seconds: Time for which the script has blocked at the end of its backward passes.
-        count: Number of buckets so far.
+        count: The number of buckets that have been sent to other nodes.
         sums: Set it to a list to measure the quantization error. Each bucket then appends a tensor
             with the squared norms of its error and of its gradients. None measures nothing.
         timing: Returns a context manager that times how long a device waits.
         checker: Sets up the check that the workers are identical, which is off at first.
         storage: Finds the weights that belong to the gradients; the route sets it.
-        shards: Reaches the ranks that hold the other shards of this worker.
+        shards: The transport between the ranks over which this worker's model is sharded.
     """
 
     def __init__(self, bits: int) -> None:
@@ -70,12 +73,12 @@ class Exchange:
         self.is_under_ddp = False
         self.wait_seconds = 0.0
         self.sums: list[Tensor] | None = None
-        self.timing: Callable[[torch.device], AbstractContextManager[Any]] = nullcontext
+        self.timing: Callable[[torch.device], AbstractContextManager[object]] = nullcontext
         self.checker = Checker()
         self.storage = Storage()
         self.shards: Transport = SoloTransport()
         self._captured: dict[str, Messages] = {}
-        self._residuals_of: str  # the key under which the residuals were made
+        self._residuals_of: str  # the ``_key`` under which the residuals were made
         self._resharding = Resharding()
         self.connect(SoloTransport())
         self.load(None)
@@ -92,7 +95,11 @@ class Exchange:
         self._layouts: dict[str, Layout] = {}
 
     def open(self) -> None:
-        """Make the stages, which otherwise the first bucket does; collective, unless they exist."""
+        """Set up the threads and transports that carry the buckets (see ``stages``).
+
+        The first bucket does this if nobody has before. The call is collective, unless an exchange
+        on the same transport has already made the stages.
+        """
         if self._stages is None and isinstance(self.across, PointToPoint) and self.across.size > 1:
             if self._transport not in _STAGES:
                 _STAGES[self._transport] = Stages(self.across)
@@ -127,7 +134,7 @@ class Exchange:
 
     @property
     def looks_ahead(self) -> bool:
-        """Whether training passes are to get offsets, as low-rank gradients need."""
+        """Whether gradients are computed at weights shifted by an offset (see ``low_rank``)."""
         return False
 
     @property
@@ -140,11 +147,19 @@ class Exchange:
     @torch.no_grad()
     @without_autocast()
     def start(
-        self, flat: Tensor, gradients: Sequence[Gradient], parameters: Sequence[Any] = ()
+        self, flat: Tensor, gradients: Sequence[Gradient], parameters: Sequence[Tensor] = ()
     ) -> Pending:
-        """Start to average ``flat`` in place, which holds these gradients one after the other.
+        """Start to replace a bucket by its mean over all ranks, in place; collective.
 
-        ``parameters`` has the parameter of each, unless the bucket is no part of a backward pass.
+        Args:
+            flat: The values of the gradients, one gradient after the other. For stacked workers it
+                has a row for each worker.
+            gradients: The name and size of each gradient in ``flat``.
+            parameters: The parameter of each gradient. Leave it empty for a bucket that does not
+                come from a backward pass.
+
+        Returns:
+            A handle. Call its ``wait()`` in the training thread before reading ``flat``.
         """
         place = self.place
         reduced: Pending = Done()
@@ -158,7 +173,7 @@ class Exchange:
             self._captured[gradients[0].name] = bucket
         else:
             self._count(bucket)
-        if place.worker is None:
+        if place.worker is None:  # stacked workers send nothing
             bucket.simulate()
             return Done()
         stages = self._opened()
@@ -167,7 +182,7 @@ class Exchange:
         start = partial(stages.start, send, receive, flat.device)
         if self._suits_ring(flat, stages.first):
             start = partial(stages.first.start_mean, flat, flat)
-        vote: Pending = Done()
+        vote: Pending = Done()  # on whether loaded residuals have to move between ranks
         with self._failing_together():
             if isinstance(bucket, BucketMessages):
                 layout = bucket.layout
@@ -176,15 +191,16 @@ class Exchange:
         return Then(Done(), partial(self._finish, Then(vote, pending.wait), bucket))
 
     def _suits_ring(self, flat: Tensor, across: PointToPoint) -> bool:
-        """Tell whether gloo's own all-reduce, which costs the host less, gives the exact mean.
+        """Tell whether gloo's own all-reduce can average this bucket, which costs the host less.
 
-        A sum of two values does not depend on their order. Half precision would be sent as fp32.
+        It can in an exact exchange between two ranks, because a sum of two values does not depend
+        on their order. Half precision is excluded, because it would be sent as fp32.
         """
         is_exact_pair = self.is_exact and self.ranks == 2
         return is_exact_pair and across.announces_receives and flat.itemsize >= 4
 
     def _prepare(
-        self, flat: Tensor, gradients: tuple[Gradient, ...], parameters: Sequence[Any]
+        self, flat: Tensor, gradients: tuple[Gradient, ...], parameters: Sequence[Tensor]
     ) -> Messages:
         """Return the messages that average a bucket."""
         if self.is_exact:
@@ -194,6 +210,7 @@ class Exchange:
         return BucketMessages(flat, layout, self.place, residuals, self._zero_sums(layout))
 
     def _own_residuals(self) -> ErrorFeedback:
+        """Return the residuals, after dropping any that were made for other bits or ranks."""
         if self._residuals_of != self._key:  # they were loaded from another rank, or another job
             self._residuals_of = self._key
             self._residuals = ErrorFeedback(Residuals(), Residuals())
@@ -213,6 +230,7 @@ class Exchange:
         return torch.zeros(2, dtype=torch.float64, device=layout.device)
 
     def _count(self, bucket: Messages) -> None:
+        """Add a bucket to the counters from which the record of a step is made."""
         self.count += 1
         self.bytes_sent += bucket.bytes_sent
         self.plain_bytes += 2 * (self.place.workers - 1) * bucket.plain_bytes // self.ranks
@@ -231,23 +249,27 @@ class Exchange:
         if layout is None or (layout.gradients, layout.bits, layout.device) != wanted:
             refuse_capture(device)
             layout = Layout(gradients, self.bits, self.place, device)
-            self._layouts |= dict.fromkeys((each.name for each in gradients), layout)
+            self._layouts |= dict.fromkeys((gradient.name for gradient in gradients), layout)
         return layout
 
     @torch.no_grad()
     @without_autocast()
     def _finish(self, pending: Pending, bucket: Messages) -> None:
+        """Wait for the messages of a bucket, and give all ranks of the node the whole mean."""
         with self.waiting(bucket.flat.device):
             pending.wait()
             if self.place.ranks > 1:  # only the training thread may call the node's NCCL
                 bucket.decode_shards(self.inside)
 
     def look_ahead(self) -> AbstractContextManager[None]:
-        """Return a block in which stacked workers compute their gradients."""
+        """Return a context manager inside which stacked workers must compute their gradients.
+
+        It does nothing here. The low-rank exchange shifts the weights in it.
+        """
         return nullcontext()
 
     def end_pass(self) -> None:
-        """Take note that all buckets of a backward pass are finished; collective."""
+        """Let a subclass prepare the next pass, after all buckets are finished; collective."""
 
     def figures(self) -> dict[str, Any]:
         """Return the fields of a step's record that only this kind of exchange has."""
@@ -259,7 +281,11 @@ class Exchange:
             LOG.log(level, "consensus_opt: %s", text)
 
     def start_gather(self, own: Tensor, rows: Tensor) -> Pending:
-        """Start to all-gather a few CPU values between the workers, behind the started buckets."""
+        """Start to all-gather a few CPU values between the workers; collective.
+
+        ``rows`` receives a row for each worker, of which this worker's is ``own``. Messages that
+        share the buckets' transport queue behind the buckets that have been started.
+        """
         rows[self.place.worker] = own
         if self.place.workers == 1:
             return Done()
@@ -270,14 +296,14 @@ class Exchange:
         return self.start_all_to_all(sends, rows.view(torch.uint8).unbind())
 
     def start_all_to_all(self, sends: Sequence[Tensor], receives: Sequence[Tensor]) -> Pending:
-        """Start to swap bytes with the other workers, behind the started buckets."""
+        """Start an all-to-all of bytes between the workers, queued behind the started buckets."""
         stages = self._opened()
         send = partial(stages.outgoing.start_all_to_all, sends, receives)
         return stages.start(send, lambda sent: sent, sends[0].device)
 
     @contextmanager
     def waiting(self, device: torch.device) -> Iterator[None]:
-        """Time a wait for messages."""
+        """Time a block that waits for messages; if it fails, make the peers fail too."""
         begun = time.perf_counter()
         with (
             self._failing_together(),
@@ -313,7 +339,11 @@ class Exchange:
         return {"of": self._residuals_of, "sent": sent, "means": self._residuals.means.save()}
 
     def load(self, saved: dict[str, Any] | None) -> None:
-        """Load residuals. Those of another rank are dropped, which costs one step's rounding."""
+        """Load the result of :meth:`save`, or clear the residuals if ``saved`` is None.
+
+        Residuals that were saved by another rank, or with other bits, are dropped at the next
+        bucket. That costs the rounding error of one step.
+        """
         saved = saved or {"of": self._key, "sent": [], "means": []}
         self._residuals_of = saved["of"]
         self._residuals = ErrorFeedback(Residuals(saved["sent"]), Residuals(saved["means"]))

@@ -55,7 +55,7 @@ class _Connection:
     clock: int = 0
 
 
-_CONNECTIONS: dict[tuple[Any, str], _Connection] = {}
+_CONNECTIONS: dict[tuple[dist.ProcessGroup | None, str], _Connection] = {}
 """The connections, by process group and options."""
 _CHECKERS: WeakSet[Checker] = WeakSet()
 
@@ -102,7 +102,10 @@ class QuantizedState:
         self._exchange.load(residuals)
 
     def _serve(self, ddp: DDP) -> BucketHook:
-        """Average the gradients of this DDP; one that replaces another keeps its residuals."""
+        """Connect to the other ranks, and return the hook for this DDP's buckets; collective.
+
+        If the DDP replaces an earlier one, the residuals of the earlier one are kept.
+        """
         self._connection = _connect(ddp, self._method, self._replica_size)
         check_fixed_size()
         self._exchange.connect(self._connection.transport)
@@ -146,7 +149,10 @@ class QuantizedState:
                 tell(sink, record)
 
     def _find(self, parameter: Tensor) -> DDP:
-        """Return the DDP that has this state, and remove it from what that DDP would pickle."""
+        """Return the DDP that holds this parameter and has this state registered.
+
+        The DDP's list of registered hooks is cleared, so that pickling it leaves the state out.
+        """
         for ddp in instances(DDP):
             registered = getattr(ddp, "_comm_hooks", [])
             has_state = any(state is self for _, state in registered)
@@ -210,6 +216,7 @@ def low_rank_hook(
 
 
 def _spell(name: str, value: object) -> str:
+    """Write an option as the user would give it: as an argument, or as a flag."""
     return advice(f"{name}={value!r}", as_flag(name, value))
 
 
@@ -218,11 +225,16 @@ def _watch_optimizers() -> None:
     register_optimizer_step_pre_hook(_before_step)
 
 
-def _before_step(optimizer: Any, *_: Any) -> None:
+def _before_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
     """Compute the checksums that are due, before an optimizer updates their parameters."""
     if torch.compiler.is_compiling():  # a later backward pass computes them instead
         return
-    due = [each for checker in _CHECKERS for each in checker.comparisons if each.awaited]
+    due = [
+        comparison
+        for checker in _CHECKERS
+        for comparison in checker.comparisons
+        if comparison.awaited
+    ]
     for comparison in due:
         held = {id(p) for group in optimizer.param_groups for p in group["params"]}
         if held.intersection(map(id, comparison.awaited)):
@@ -256,7 +268,11 @@ def _connect(ddp: DDP, method: Method, replica_size: ReplicaSize) -> _Connection
 def connected_state(
     ddp: DDP, method: Method, replica_size: ReplicaSize, sinks: Sequence[Sink]
 ) -> QuantizedState:
-    """Return a state for a DDP whose ``register_comm_hook`` is not called with it; collective."""
+    """Return a state that is already connected to a DDP; collective.
+
+    This is for a caller that passes DDP's buckets on itself, and so never gives the state to
+    ``register_comm_hook``. Each step's record goes to the ``sinks``.
+    """
     state = QuantizedState()
     state._set_up(method, replica_size)
     state._sinks = sinks

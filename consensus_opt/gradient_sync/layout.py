@@ -1,4 +1,6 @@
-"""Which rank of a node sends which blocks of a bucket, and which node averages them.
+"""Says which rank of a node sends which values of a bucket, and which node averages them.
+
+Values are quantized in *blocks* of ``BLOCK`` values, and each block is one *row* of a message.
 
 Each gradient is sharded separately. So its residual stays with the same rank when the buckets
 change, as DDP's do after the first step, and the result does not depend on the buckets.
@@ -29,7 +31,8 @@ _FAN_IN = 1 << 16
 class Gradient(NamedTuple):
     """A gradient of ``size`` real values in a bucket, which all ranks know by its ``name``.
 
-    ``columns`` is the length of a matrix's rows as they lie in the bucket; 0 for no column scales.
+    ``columns`` is the length of a matrix's rows as they lie in the bucket. It is 0 if the gradient
+    gets no column scales, with which the codec evens out columns of different magnitudes.
     """
 
     name: str
@@ -61,7 +64,7 @@ class Gradient(NamedTuple):
 
 
 class Place(NamedTuple):
-    """A rank's place in the job.
+    """The size of the job, and the position of this rank in it.
 
     Attributes:
         workers: The number of nodes.
@@ -80,8 +83,9 @@ class Place(NamedTuple):
 class Layout:
     """How a bucket is divided between the ranks and the nodes.
 
-    Each rank of a node sends one *shard*. With more than two nodes, a shard has one *slice* for
-    each node, which averages that slice as its *owner*. A slice has one *run* of each gradient.
+    Each rank of a node sends one *shard* of the bucket. With more than two nodes, a shard is cut
+    into one *slice* for each node, which averages that slice as its *owner*. A *run* is the part of
+    one gradient that lies in one slice.
 
     Attributes:
         codecs: A codec for the shard of each rank of a node.
@@ -101,12 +105,13 @@ class Layout:
         owners = place.workers if place.workers > 2 and place.worker is not None else 1
         column_scales = has_column_scales(bits)
         self.partitions = list(_partitions(self.gradients, place.ranks, owners, column_scales))
-        self.residual_names = [each.residual_name for each in self.partitions]
+        self.residual_names = [partition.residual_name for partition in self.partitions]
+        # shards[rank][owner] has the runs of that slice, one for each gradient.
         shards = [
-            list(zip(*(each.runs(rank) for each in self.partitions), strict=True))
+            list(zip(*(partition.runs(rank) for partition in self.partitions), strict=True))
             for rank in range(place.ranks)
         ]
-        self.codecs = [codec_for(bits, [*chain(*each)], device, column_scales) for each in shards]
+        self.codecs = [codec_for(bits, [*chain(*shard)], device, column_scales) for shard in shards]
         self.codec = self.codecs[place.rank]
         own = shards[place.rank]
         self.rows = [[run.blocks for run in runs] for runs in own]

@@ -14,7 +14,10 @@ from consensus_opt.transports.transport import Transport
 
 
 def probe_of(exchange: Exchange, shards: Transport, device: torch.device) -> Probe:
-    """Return a probe in which the ranks of the exchange take part, and these other shards."""
+    """Return a probe that measures the link over the exchange's transports.
+
+    All ranks of the exchange take part, and so do the ranks that ``shards`` connects.
+    """
     across = cast(PointToPoint, exchange.across)
     largest = partial(_largest, exchange, shards)
     ranks = exchange.place.ranks * shards.size
@@ -23,6 +26,7 @@ def probe_of(exchange: Exchange, shards: Transport, device: torch.device) -> Pro
 
 @torch.inference_mode(False)  # another thread writes to the rows
 def _largest(exchange: Exchange, shards: Transport, values: Sequence[float]) -> list[float]:
+    """Return the maximum of each value over all ranks; collective."""
     found = list(values)
     for level in shards, exchange.inside:
         found = gather_numbers(level, found).amax(0).tolist()

@@ -1,4 +1,8 @@
-"""Encodes, sends, averages and decodes one bucket; ``stages.py`` runs these steps."""
+"""Encodes, sends, averages and decodes one bucket; ``stages.py`` runs these steps.
+
+The mean is computed in the order of the methods: ``send``, ``receive``, and on a node of several
+ranks ``decode_shards``. ``layout`` explains the words shard, slice and owner.
+"""
 
 from dataclasses import dataclass
 
@@ -14,7 +18,7 @@ from consensus_opt.transports.transport import Done, Pending, Then, Transport
 
 @dataclass(eq=False)
 class BucketMessages:
-    """The messages of this rank's shard of one bucket, in one exchange.
+    """The buffers and the steps with which this rank averages its shard of a bucket once.
 
     Attributes:
         flat: The bucket's gradients, which are replaced by their mean.
@@ -32,11 +36,13 @@ class BucketMessages:
     def __post_init__(self) -> None:
         workers = self.place.workers
         self._worker = self.place.worker or 0
-        self._used: list[Tensor] = []  # a graph needs its residuals also after the buckets change
+        # Keeps the residuals alive: a CUDA graph uses them even after the buckets have changed.
+        self._used: list[Tensor] = []
         rows = self.layout.codec.rows
         owned = self.layout.of_slice.rows
         width = row_bytes(self.layout.codec.bits)
-        # Each node's message with the slice that this node owns; of two nodes, both own all.
+        # The message from each node with the slice that this node owns. If there are only two
+        # nodes, both own the whole shard.
         self._received = self._messages(workers, owned)
         # What is decoded in the end: the messages of two nodes, or else the owners' means.
         self._result = self._received if workers == 2 else self._messages(1, rows)
@@ -53,6 +59,7 @@ class BucketMessages:
         return self.flat.nbytes
 
     def _messages(self, *shape: int) -> Tensor:
+        """Allocate a buffer for encoded rows; a last axis with the bytes of a row is added."""
         return self.flat.new_empty((*shape, row_bytes(self.layout.codec.bits)), dtype=torch.uint8)
 
     def _residual(self, residuals: Residuals, rows: list[list[int]]) -> Tensor:
@@ -61,7 +68,10 @@ class BucketMessages:
         return residual
 
     def send(self, reduced: Pending, across: AllToAll) -> Pending:
-        """Encode the shard once the node has averaged it, and send each owner its slice."""
+        """Encode this rank's shard, and start to send each slice to the node that owns it.
+
+        ``reduced`` is the all-reduce inside the node, which has to finish first.
+        """
         reduced.wait()
         residual = self._residual(self.residuals.sent, self.layout.rows)
         self.layout.codec.encode(self.flat, residual, self._own, self.sums)
@@ -72,7 +82,11 @@ class BucketMessages:
         return across.start_all_to_all(slices, self._received.unbind())
 
     def receive(self, across: AllToAll, sent: Pending) -> Pending:
-        """Average this node's slice, and start to exchange the means."""
+        """Wait for the messages that ``sent`` brings, and start to exchange the slices' means.
+
+        Two nodes exchange no means, because each has both messages. If this rank is alone in its
+        node, waiting for the result also decodes the bucket.
+        """
         sent.wait()
         posted: Pending = Done()
         if self.place.workers > 2:
@@ -90,14 +104,14 @@ class BucketMessages:
     def decode_shards(self, inside: Transport) -> None:
         """All-gather the shards inside the node while they are quantized, and decode them."""
         codecs = self.layout.codecs
-        shards = self._messages(len(codecs), len(self._result), max(each.rows for each in codecs))
+        shards = self._messages(len(codecs), len(self._result), max(codec.rows for codec in codecs))
         shards[inside.rank, :, : self.layout.codec.rows] = self._result
         inside.all_gather(shards.view(-1))
         for codec, messages in zip(codecs, shards, strict=True):
             codec.decode(messages[:, : codec.rows], self.flat)
 
     def simulate(self) -> None:
-        """Do what all workers do, for stacked workers: ``flat`` has a row for each."""
+        """Average a bucket of stacked workers in this process; ``flat`` has a row for each."""
         codec = self.layout.codec
         (rows,) = self.layout.rows
         stacked = self._residual(self.residuals.sent, [rows] * self.place.workers)

@@ -1,8 +1,9 @@
-"""Cuts a gradient into runs: one for each pair of a rank in a node and a node that averages.
+"""Cuts a gradient into runs: one for each pair of a sending rank and an owning node.
 
-Each run is sent with the shifts of all columns that it touches, which take as many bytes as one of
-its rows. So in a large job, a matrix is cut into a grid, whose cells have more rows and fewer
-columns than contiguous runs would have. Any cut keeps the blocks whole, and so changes no number.
+Each run is sent with the *shifts* (the column scales, as powers of two) of all columns that it
+touches. They take as many bytes as one of the run's rows. So in a large job, a matrix is cut into a
+grid, whose cells have more rows and fewer columns than contiguous runs would have. Any cut keeps
+the quantization blocks whole, and so does not change the result.
 """
 
 import zlib
@@ -64,7 +65,8 @@ class Partition(NamedTuple):
 def grid_for(size: int, columns: int, most_runs: int) -> Grid | None:
     """Return the grid whose largest cell takes the fewest bytes; None if contiguous runs will do.
 
-    They do if they have enough rows, or if the gradient is a single row, whose shifts none repeats.
+    Contiguous runs will do if they have enough rows. They also do if the gradient is a single row,
+    because no two runs then send the same shifts.
     """
     if most_runs == 1 or not 0 < columns < size:
         return None

@@ -34,7 +34,8 @@ class StepRecorder:
     def end_step(self, clock: int, number: int | None = None) -> RoundRecord:
         """Return the record of all that the exchange has done since the last call.
 
-        Its ``number`` is the clock, unless the records continue those of another method.
+        ``clock`` is the number of the step. The record gets the same number, unless ``number``
+        continues the count of an earlier method's records.
         """
         exchange = self._exchange
         self._steps += 1
@@ -69,7 +70,10 @@ class StepRecorder:
         return replace(record, **exchange.figures())
 
     def _update_error(self, sums: list[torch.Tensor] | None) -> None:
-        """Copy new sums to the CPU. The host never waits, so a later step may have to read them."""
+        """Start to copy new squared norms to the CPU, and update the error once they are there.
+
+        The host never waits for the copy, so the error may be updated only in a later step.
+        """
         if sums:
             total = torch.stack([each.to(sums[0].device) for each in sums]).sum(0)
             self._copy = HostCopy.start(total)

@@ -15,7 +15,7 @@ from consensus_opt.gradient_sync.exchange import Exchange
 
 
 class Replays:
-    """Stands in for the hook in each step in which that has given the exchange no bucket."""
+    """Averages the gradients before an update, if the hook has sent no bucket in that step."""
 
     def __init__(self, exchange: Exchange) -> None:
         self._exchange = exchange

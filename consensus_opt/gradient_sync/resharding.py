@@ -3,8 +3,9 @@
 Releases up to 0.5.0 cut no gradient into a grid, and neither did ``column_scales=False``.
 
 A rank may load alone, so a load cannot communicate. Instead the ranks vote when they first exchange
-a gradient, and move its residuals if all have loaded such a state. A rank that has not knows the
-outcome, so other jobs do not block. Residuals that are loaded later than that start at zero.
+a gradient, and move its residuals if all of them have loaded such a state. A rank that has loaded
+no such state already knows the outcome, and sends its veto without blocking. Residuals of another
+cut that are loaded after the vote start at zero.
 """
 
 from collections.abc import Sequence
@@ -48,8 +49,8 @@ class Resharding:
         vote: Pending = Done()
         if any(_without_grid(each).residual_name in self.loaded for each in new):
             if _vote_to_move(inside, across):
-                for each in new:
-                    _move(each, residuals, inside, across)
+                for partition in new:
+                    _move(partition, residuals, inside, across)
         elif new:
             vote = _start_veto(inside, across)
         if self.loaded:
@@ -62,9 +63,9 @@ def _without_grid(partition: Partition) -> Partition:
 
 
 def _drop_unmoved(in_grids: list[Partition], residuals: ErrorFeedback) -> None:
-    for each in map(_without_grid, in_grids):
-        residuals.means.take(each.residual_name)
-        if residuals.sent.take(each.residual_name):
+    for partition in map(_without_grid, in_grids):
+        residuals.means.take(partition.residual_name)
+        if residuals.sent.take(partition.residual_name):
             warn(
                 "some loaded residuals of quantized gradients now belong to other ranks, and start "
                 "at zero, which costs one step's rounding; to keep them, load the state on all "

@@ -39,9 +39,14 @@ class _Buffer:
 
 
 class Residuals:
-    """The residuals of one quantization on this rank; threads must not share a gradient.
+    """The residuals of one quantization on this rank, by the names of the gradients.
 
-    Unless they have to last, they may be made in a CUDA graph, whose replays then reset them.
+    Several threads may use it, but not for the same gradient.
+
+    Args:
+        saved: The result of :meth:`save`.
+        lasts: Whether the residuals must carry over to the next step. If not, they may be created
+            during the capture of a CUDA graph, each replay of which then resets them.
     """
 
     def __init__(self, saved: Sequence[Any] = (), lasts: bool = True) -> None:
@@ -54,7 +59,11 @@ class Residuals:
 
     @torch.inference_mode(False)
     def of_bucket(self, names: list[str], rows: list[list[int]], device: torch.device) -> Tensor:
-        """Return a bucket's residuals; a new bucket takes them over from the earlier ones."""
+        """Return the residuals of a bucket, as one tensor with a row for each block.
+
+        ``rows[s][g]`` is the number of blocks of the gradient ``names[g]`` in slice ``s``. If the
+        bucket is new, each gradient's residuals are copied from the bucket that held it before.
+        """
         earlier = {self._buffers.get(name) for name in names}
         same = self._buffers.get(names[0]) if len(earlier) == 1 else None
         if same and (same.names, same.rows, same.values.device) == (names, rows, device):
@@ -87,10 +96,10 @@ class Residuals:
     def save(self) -> list[Any]:
         """Return copies on the CPU, each with a text that says which gradients it holds."""
         saved = []
-        for each in dict.fromkeys(self._buffers.values()):
-            held = [name for name in each.names if self._buffers.get(name) is each]
-            text = json.dumps([each.names, each.rows, held])
-            saved.append([text, each.values.to("cpu", copy=True)])
+        for buffer in dict.fromkeys(self._buffers.values()):
+            held = [name for name in buffer.names if self._buffers.get(name) is buffer]
+            text = json.dumps([buffer.names, buffer.rows, held])
+            saved.append([text, buffer.values.to("cpu", copy=True)])
         return saved
 
 

@@ -1,9 +1,15 @@
-"""Runs the stages of each bucket, in the order of the buckets, beside the backward pass.
+"""Sends, averages and decodes buckets in a pipeline, while the backward pass goes on.
 
-The first stage encodes and sends a bucket, the second one receives it and sends the means, and the
-last one decodes. Each has its own thread, so no bucket waits for the latency of the one before.
-The two that send have a transport each, on which all ranks post their messages in the same order.
-With NCCL all stages are queued on a side stream instead.
+Each bucket goes through three *stages*, and each stage takes the buckets in their order:
+
+1. The sender encodes the bucket and sends it.
+2. The receiver waits for the other nodes' messages. With more than two nodes, it averages this
+   node's slice and sends the mean back.
+3. The decoder waits for the means, and decodes them if the node has only one rank.
+
+Each stage has its own thread, so no bucket waits for the latency of the bucket before it. The two
+stages that send have a transport each, on which all ranks post their messages in the same order.
+With NCCL, all stages are queued on a side stream instead.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,11 +27,13 @@ class _Output(NamedTuple):
     """What a stage hands to the next one."""
 
     result: Any
-    event: Any  # on a GPU it marks the end of the stage's kernels; otherwise None
+    event: (
+        torch.cuda.Event | None
+    )  # on a GPU it marks the end of the stage's kernels; otherwise None
 
 
 class _Duplex(NamedTuple):
-    """The swap of two nodes, over one transport for each direction.
+    """The all-to-all between two nodes, with a separate transport for each direction.
 
     On a single gloo connection, the announcement of a receive buffer waits behind the buckets that
     its rank is sending, and the other direction of the link stands idle meanwhile.
@@ -105,10 +113,10 @@ class _Stage:
 
     def __init__(self) -> None:
         self.thread = ThreadPoolExecutor(1, "consensus_opt")
-        self._streams: dict[torch.device, Any] = {}
+        self._streams: dict[torch.device, torch.cuda.Stream] = {}
 
     def follow(
-        self, before: Future[_Output], work: Callable[[Pending], Any], device: torch.device
+        self, before: Future[_Output], work: Callable[[Pending], object], device: torch.device
     ) -> Future[_Output]:
         """Run ``work`` in this stage's thread, on the result of the stage before."""
 
@@ -119,7 +127,7 @@ class _Stage:
         return self.thread.submit(run)
 
     @torch.no_grad()
-    def run(self, work: Callable[[], Any], device: torch.device, after: Any) -> _Output:
+    def run(self, work: Callable[[], object], device: torch.device, after: Any) -> _Output:
         """Run ``work`` now; on a GPU its kernels go to the side stream, ``after`` an event."""
         if device.type != "cuda":
             return _Output(work(), None)
@@ -133,6 +141,6 @@ class _Stage:
             return _Output(result, stream.record_event())
 
 
-def _wait_for(event: Any, device: torch.device) -> None:
+def _wait_for(event: torch.cuda.Event | None, device: torch.device) -> None:
     if event is not None:
         torch.cuda.current_stream(device).wait_event(event)

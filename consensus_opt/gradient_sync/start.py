@@ -23,13 +23,14 @@ from consensus_opt.worker.context import Context
 from consensus_opt.worker.handshake import common
 
 _POSTPONED_BY: Any = WeakIdKeyDictionary()
+"""For each parameter whose broadcast is postponed, the ``Postponed`` that is responsible."""
 
 
 class Postponed:
     """The parameters that one optimizer broadcasts when a DDP is constructed around them.
 
-    The newest optimizer takes a parameter over. A discarded one thus makes no collective call,
-    which would hang if other ranks had already garbage-collected it.
+    If several optimizers hold a parameter, the newest is responsible for it. A discarded optimizer
+    thus makes no collective call, which would hang if other ranks had already garbage-collected it.
     """
 
     def __init__(self) -> None:
@@ -52,7 +53,10 @@ class Postponed:
             self._overwritten[parameter] = own, int(checksum(parameter.detach()))
 
     def restore(self, parameters: Iterable[Tensor] | None = None) -> None:
-        """Give these parameters, or all, their own values back, unless the script wrote others."""
+        """Undo ``broadcast_for_now`` for these parameters, or for all if None is given.
+
+        A parameter that the script has written to since the broadcast is left as it is.
+        """
         for parameter in list(self._overwritten if parameters is None else parameters):
             if parameter in self._overwritten:
                 own, broadcast_checksum = self._overwritten.pop(parameter)

@@ -1,6 +1,7 @@
 """Tells ``low_rank_gradients()`` where an engine keeps the weights that take a worker's offsets.
 
-They are written in place, through ``.data``. So their addresses stay for compiled code and for an
+An offset is subtracted from the weights during a training pass (see ``low_rank``). The weights are
+written in place, through ``.data``. So their addresses stay valid for compiled code and for an
 engine's flat buffers, and autograd, which has saved them, sees no write.
 """
 
@@ -20,7 +21,10 @@ class Offset(NamedTuple):
 
 
 class Storage:
-    """Serves parameters that hold their own values, and buckets in row-major order."""
+    """Finds the weights of plain parameters, for buckets that hold gradients in row-major order.
+
+    An engine that shards parameters or keeps copies of them overrides the methods.
+    """
 
     def values(self, parameter: Any) -> Tensor | None:
         """Return the weights whose gradient this rank exchanges; None if they take no offset.
@@ -47,7 +51,7 @@ class Storage:
 class InMemoryOrder(Storage):
     """Serves buckets that hold each gradient with the strides of its parameter, as DDP's do."""
 
-    def values(self, parameter: Any) -> Tensor | None:
+    def values(self, parameter: Tensor) -> Tensor | None:
         data = local(parameter).data
         if data.is_contiguous():
             return data

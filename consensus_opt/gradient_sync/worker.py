@@ -1,7 +1,8 @@
 """``IdenticalWorker`` connects an optimizer to the exchange, and keeps the record of each step.
 
-The method changes how gradients cross the link, and nothing else. So it leaves alone the tensors
-that the plain library leaves alone, and no step makes a collective call of its own.
+The method changes how gradients cross the link, and nothing else. So a tensor that the *plain
+library* (DDP, FSDP or DeepSpeed without this package) would not synchronize stays *rank-local*:
+each rank keeps its own values. No step makes a collective call of its own.
 """
 
 import torch
@@ -116,7 +117,7 @@ class IdenticalWorker(Worker):
             comparison.has_loaded = True
 
     def start(self, untrained: list[Tensor], refusal: str = "") -> None:
-        """Leave out the tensors that the plain library keeps rank-local."""
+        """Broadcast the first weights, except those that the plain library keeps rank-local."""
         shared = untrained
         if self.route.watch is not None:
             shared = [tensor for tensor in untrained if isinstance(tensor, nn.Parameter)]
@@ -132,9 +133,10 @@ class IdenticalWorker(Worker):
             self._start_local(tensors)
 
     def _start_local(self, tensors: list[Tensor]) -> None:
-        """Handle those of these new tensors that the plain library would leave rank-local.
+        """Handle new tensors that the plain library may leave rank-local.
 
-        They are broadcast under ``broadcast=True``. Otherwise a later DDP may show which to send.
+        Under ``broadcast=True`` they are broadcast now. Otherwise a parameter outside of DDP is
+        broadcast only if the script later constructs a DDP around it.
         """
         watch = self.route.watch
         if watch is not None:
@@ -162,7 +164,8 @@ class IdenticalWorker(Worker):
     def _start_inside(self, ranks: int, parameters: list[Tensor]) -> None:
         """Broadcast the parameters of a new DDP, which may have ``init_sync=False``; collective.
 
-        Their copies in appended models, such as a moving average, have waited for that DDP too.
+        The parameters of the optimizer's further models, such as a moving average, are broadcast
+        too, because their broadcast was also postponed until this DDP.
         """
         watch = self.route.watch
         if watch is None or not self.broadcast or ranks != self.exchange.ranks:
@@ -178,7 +181,10 @@ class IdenticalWorker(Worker):
         self.checks.start(filter(can_be_averaged, [*postponed, *appended]))
 
     def add_parameters(self, parameters: list[Tensor]) -> None:
-        """Broadcast those that differ: the script may have reset them since DDP's broadcast."""
+        """Broadcast the new parameters that differ between the ranks; collective.
+
+        DDP's own broadcast does not suffice, because the script may have reset them since.
+        """
         self.begin_call()
         shared = self.context.inventory.named(parameters)
         if shared or self.route.watch is None:  # a rank may add parameters outside of DDP by itself

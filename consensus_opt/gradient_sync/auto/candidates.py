@@ -15,9 +15,12 @@ BACKWARD = 2 / 3
 """The share of a step that is its backward pass; no gradient can be sent before that begins."""
 FP32_BYTES = 4
 LOW_RANK_SHARE = 1 / 20
-"""Of the bytes of fp32. Eight workers sent about this on narrow models (docs/results.md)."""
+"""The bytes of low-rank gradients, as a share of the bytes of fp32.
+
+Eight workers sent about this share on narrow models (docs/results.md).
+"""
 _LOW_RANK_WORK = 0.1
-"""Set: the share of a step that the products of low-rank gradients add, until they are timed."""
+"""The share of a step that low-rank products are assumed to add, until a trial times them."""
 _LEAST_TOLERANCE, _MOST_TOLERANCE = 0.25, 4.0
 
 
@@ -26,7 +29,7 @@ class Conditions(NamedTuple):
 
     Attributes:
         values: The number of gradient values that a step averages.
-        itemsize: The bytes of each before it is compressed.
+        itemsize: The bytes of each value before it is compressed.
     """
 
     link: Link
@@ -35,7 +38,7 @@ class Conditions(NamedTuple):
     itemsize: float = FP32_BYTES
 
     def sent(self, value_bytes: float) -> float:
-        """Return the bytes that a worker sends in a step, if each value takes so many."""
+        """Return the bytes that a worker sends in a step, if each value takes ``value_bytes``."""
         return value_bytes * self.values * 2 * (self.workers - 1) / self.workers
 
 
@@ -43,8 +46,8 @@ class Candidate(NamedTuple):
     """A method that keeps the workers identical.
 
     Attributes:
-        value_bytes: What a value takes in its messages; None if it compresses nothing.
-        work: What it adds to the computation of a step, as a share of that.
+        value_bytes: The bytes of one value in its messages; None if it compresses nothing.
+        work: The computation that it adds to a step, as a share of the step's computation.
     """
 
     method: Method
@@ -60,11 +63,14 @@ class Candidate(NamedTuple):
         return conditions.sent(self.value_bytes or conditions.itemsize)
 
     def sending(self, conditions: Conditions) -> float:
-        """Return the seconds for which those bytes are on the link."""
+        """Return the seconds that the link needs for the bytes of one step."""
         return self.size(conditions) / conditions.link.bandwidth
 
     def bound(self, step: float, conditions: Conditions) -> float:
-        """Return the least seconds of a step that computes for so long, if all bytes overlap."""
+        """Return a lower bound on the seconds of a step that computes for ``step`` seconds.
+
+        It assumes that sending begins with the backward pass, and overlaps it perfectly.
+        """
         until_sent = (1 - BACKWARD) * step + self.sending(conditions)
         return max((1 + self.work) * step, until_sent) + conditions.link.latency
 
@@ -74,13 +80,16 @@ QUANTIZED = Candidate(recipes.quantized_gradients(), value_bytes=4.25 / 8)  # wi
 
 
 def tolerance_for(max_gap: float) -> float:
-    """Return the factor on control's target, if the gap grows with the distance squared."""
+    """Return the ``tolerance`` of low-rank gradients for the ``max_gap`` of ``auto()``.
+
+    It assumes that the gap in loss grows with the square of the consensus distance.
+    """
     tolerance = round(math.sqrt(max_gap / MAX_GAP), 2)
     return min(max(tolerance, _LEAST_TOLERANCE), _MOST_TOLERANCE)
 
 
 def candidates(max_gap: float = MAX_GAP) -> list[Candidate]:
-    """Return the methods that a gap allows, the safest first."""
+    """Return the candidates, the safest first; a ``max_gap`` of 0 rules out low rank."""
     if not max_gap:
         return [EXACT, QUANTIZED]
     low_rank = recipes.low_rank_gradients(tolerance=tolerance_for(max_gap))
@@ -88,16 +97,16 @@ def candidates(max_gap: float = MAX_GAP) -> list[Candidate]:
 
 
 def safest(seconds: Mapping[Candidate, float]) -> Candidate:
-    """Return the first of these methods that is nearly as fast as the fastest."""
+    """Return the first candidate whose step is within ``LEAD`` of the fastest candidate's."""
     fastest = min(seconds.values())
-    return next(candidate for candidate, each in seconds.items() if each <= LEAD * fastest)
+    return next(candidate for candidate, duration in seconds.items() if duration <= LEAD * fastest)
 
 
 def by_bounds(allowed: Sequence[Candidate], step: float, conditions: Conditions) -> Candidate:
-    """Choose by arithmetic alone."""
+    """Choose by the lower bounds alone, for a step that computes for ``step`` seconds."""
     return safest({each: each.bound(step, conditions) for each in allowed})
 
 
 def for_link(allowed: Sequence[Candidate], link: float, workers: int) -> Candidate:
-    """Choose for a link on which an fp32 all-reduce between two nodes takes so many steps."""
+    """Choose without measuring; an fp32 all-reduce between two nodes takes ``link`` steps."""
     return by_bounds(allowed, 1.0, Conditions(Link(FP32_BYTES / link), workers, values=1))

@@ -2,11 +2,13 @@
 
 All ranks give it the same numbers, and so they choose alike (contract C3).
 
-1. After two timed passes it has the link probed, and chooses by bounds.
-2. It times a window of passes. From then on that method counts with its time, and the others with
-   what they could achieve at best. So each is tried at most once, and only if it may be better.
-3. Once the present method is the best, the job has settled. It probes again if passes wait longer,
-   and after long pauses. Only a link that has clearly changed leads back to the first point.
+1. After two timed passes it probes the link, and chooses by the lower bounds on the step times.
+2. It times a *window* of passes, which is the *trial* of the present method. From then on that
+   method is rated by its measured time, and each untried method by the best that it could achieve.
+   So a method is tried at most once, and only if it may be better.
+3. Once the present method is the best, the job has *settled*. It probes again if passes wait longer
+   than usual, and otherwise at long intervals. Only if the link has clearly changed does it forget
+   the trials and begin anew.
 """
 
 import math
@@ -25,23 +27,29 @@ from consensus_opt.gradient_sync.checker import PassTimes
 
 _FIRST_PASSES = 2
 _WINDOW, _SHORTEST_WINDOW = 12, 3
-"""The passes of a window; the fewer suffice if they mostly wait."""
+"""The number of passes in a window. The smaller number suffices if the passes mostly wait."""
 _OUTLIERS = 1 / 4
-"""This share of a window is left out of its mean: the longest, as those with an evaluation."""
+"""The share of a window's passes that its mean omits: the longest, which may include evaluation."""
 _NOISE = 0.25
-"""Set: a pass may wait for this share of its time more than is usual, and it means nothing."""
+"""Extra waiting of up to this share of a pass is taken for noise. The value is set by hand."""
 _PATIENCE, _MOST_PATIENCE = 3, 24
-"""Further waiting for the time of so many passes leads to a probe. A needless one doubles that."""
+"""The link is probed once the extra waiting adds up to the time of this many passes.
+
+Each such probe doubles the number, up to the second value, unless the link has changed.
+"""
 _FALLEN, _CHANGED = 1.5, 3.0
-"""Set: the link has changed if it differs by the second factor, or the first when passes wait."""
+"""The factors by which the link must differ to count as changed; they are set by hand.
+
+The first applies to a slower link when passes wait unusually long, and the second otherwise.
+"""
 _AMPLE = 0.25
 """All links count as equal on which the exact all-reduce takes at most this share of a pass."""
 _CROSSINGS = 4
-"""A pass may wait for so many latencies: two phases, whose receives have to be announced."""
+"""Waiting for this many latencies is normal: a pass has two phases, and each announces receives."""
 _SHORTEST_PAUSE, _LONGEST_PAUSE = 64, 512
-"""The pause between two probes lasts as long as the job has run, within these passes."""
+"""Bounds on the passes between two routine probes, which otherwise equal the passes so far."""
 _PROBES_IN_A_PAUSE = 100
-"""It also lasts as long as so many probes, each of which takes dozens of round trips."""
+"""Routine probes are also at least this many probe durations apart; each takes many round trips."""
 
 
 class Probed(NamedTuple):
@@ -62,20 +70,25 @@ class _Watch:
         self._lost = 0.0
 
     def is_alarmed_by(self, times: PassTimes) -> bool:
-        """Add up the unusual waiting. One pass alone, as with a lost packet, never suffices."""
+        """Add a pass's unusual waiting to the total, and tell whether that calls for a probe.
+
+        One pass alone, as with a lost packet, never suffices.
+        """
         excess = times.waiting - self.usual.waiting - _NOISE * self.usual.seconds
         self._lost = max(0.0, self._lost + min(excess, self._limit / 2))
         return self._lost >= self._limit
 
 
 class Chooser:
-    """Chooses among these methods, the safest first. ``probe`` measures the link on all ranks.
+    """Chooses among the ``allowed`` methods, which are listed with the safest first.
+
+    ``probe`` measures the link. It is collective, and gives all ranks the same result.
 
     Attributes:
-        present: The method of the coming passes. A job begins with the one that sends least.
-        conditions: Those under which the trials were made; None before the first probe.
-        step: The least seconds that a pass has computed under those conditions.
-        trials: What each method has achieved under them.
+        present: The method of the coming passes. A job begins with the method that sends least.
+        conditions: The link and the sizes that hold for the trials; None before the first probe.
+        step: The shortest computation of a pass under these conditions, in seconds.
+        trials: The typical times of a pass, for each method tried under these conditions.
     """
 
     def __init__(self, allowed: Sequence[Candidate], probe: Callable[[], Probed]) -> None:
@@ -92,7 +105,11 @@ class Chooser:
         self._watch: _Watch | None = None
 
     def after_pass(self, passes: int, times: PassTimes) -> bool:
-        """Take the latest times after so many passes; tell whether there is a new choice."""
+        """Take in the times of a pass, and tell whether ``present`` is a new choice to announce.
+
+        ``passes`` is the number of passes that have ended. ``times`` may be those of an earlier
+        pass, because they reach the other ranks with a delay.
+        """
         if times.number <= self._counted:
             return False
         self._counted = times.number
@@ -109,7 +126,9 @@ class Chooser:
         if chosen is self.present:
             return is_first
         self.present = chosen
-        self._counted = passes + 1  # the first pass of a method also sets that up
+        self._counted = (
+            passes + 1
+        )  # the first pass of a method is slowed by its setup, and is ignored
         self._watch = None
         return True
 
@@ -135,13 +154,17 @@ class Chooser:
     # ------------------------------------------------------------------ a trial
 
     def _is_window_over(self) -> bool:
-        """Low-rank gradients get a whole window, because their first passes send 4 bits."""
+        """Tell whether the window has enough passes to rate the present method.
+
+        Low-rank gradients always get a whole window, because their first passes send 4 bits.
+        """
         window = self._window
         mostly_wait = median_low(each.waiting - each.busy for each in window) > 0
         may_end_early = mostly_wait and not self.present.is_low_rank
         return len(window) >= (_SHORTEST_WINDOW if may_end_early else _WINDOW)
 
     def _end_window(self, conditions: Conditions) -> None:
+        """Record the window as a trial, unless its waiting reveals that the link has changed."""
         times = _typical(self._window)
         self._window = []
         most = (QUANTIZED if self.present.is_low_rank else self.present).sending(conditions)
@@ -184,7 +207,11 @@ class Chooser:
         self._has_link_changed(watch.usual.busy, _FALLEN if is_alarmed else _CHANGED)
 
     def _has_link_changed(self, busy: float, fallen: float) -> bool:
-        """Probe the link, and begin anew if it is slower by this factor, or far faster."""
+        """Probe the link, and tell whether it has changed; if so, forget all trials.
+
+        It has changed if it is slower by the factor ``fallen``, or faster by ``_CHANGED``, relative
+        to a pass that computes for ``busy`` seconds.
+        """
         assert self.conditions is not None
         trial = self.trials.get(self.present)
         before = _slowness(self.conditions, trial.busy if trial else busy)
@@ -205,10 +232,10 @@ def _typical(window: Sequence[PassTimes]) -> PassTimes:
 
 
 def _without(times: PassTimes, sending: float, conditions: Conditions) -> float:
-    """Return the seconds of a pass at best, if its bytes took so many seconds less."""
+    """Return the least seconds of a pass with these times, if it saved ``sending`` seconds."""
     return times.busy + max(times.waiting - sending, min(times.waiting, conditions.link.latency))
 
 
 def _slowness(conditions: Conditions, busy: float) -> float:
-    """Return the time of an exact all-reduce, in passes that compute for so long."""
+    """Return the time of an exact all-reduce in units of ``busy``, but at least ``_AMPLE``."""
     return max(_AMPLE, EXACT.sending(conditions) / busy)

@@ -1,9 +1,10 @@
 """The exchange of ``auto()``: it sends buckets exactly, in 4 bits or as low-rank factors.
 
-Each rank times its own passes, and the header of the next pass brings the times to all ranks. They
-choose at the end of a pass, which all of them reach, also those without data. The choice takes
-effect with the next bucket, unless a CUDA graph captures that: a graph can only repeat what a pass
-has set up.
+Each rank times its own passes. The next pass sends the times to all ranks, in the header of the
+small message that follows its buckets (see ``comparison``). The ranks choose at the end of a pass,
+which all of them reach, even those that have run out of data. A choice takes effect with the next
+bucket. Once a CUDA graph captures a bucket the method stays, because a graph can only repeat what
+an earlier pass has set up.
 """
 
 import time
@@ -41,27 +42,30 @@ from consensus_opt.worker.step_timer import Stopwatch
 _HOST = torch.device("cpu")
 _SHORTEST_PASS = 1e-6
 _RECENT_PASSES = 12
-"""A probe finds the mean size of so many passes, which may differ, as those of a GAN do."""
+"""The size of a pass is averaged over this many passes, because passes may differ, as in a GAN."""
 _PASSES_IN_A_PROBE = 16
 """No message of a probe is larger than the gradients of so many passes."""
 
 
 class _Choice(NamedTuple):
-    """A method, and the words on what ``auto()`` knew when it chose that."""
+    """A chosen method, and the text for the log that says on what grounds it was chosen."""
 
     candidate: Candidate
     facts: str
 
 
 class _Size(NamedTuple):
-    """The gradients of a pass on this rank."""
+    """The number of gradient values in one pass on this rank, and their bytes."""
 
     values: int = 0
     nbytes: int = 0
 
 
 class AutoExchange(LowRankExchange):
-    """Averages buckets with the method that it has chosen."""
+    """Averages buckets exactly, in 4 bits or as factors, whichever ``Chooser`` has picked.
+
+    It inherits the low-rank path, and bypasses it by calling ``Exchange`` for the other two.
+    """
 
     def __init__(self, settings: Auto) -> None:
         self._given_link = settings.link
@@ -102,8 +106,9 @@ class AutoExchange(LowRankExchange):
     # ------------------------------------------------------------------ a bucket
 
     def _prepare(
-        self, flat: Tensor, gradients: tuple[Gradient, ...], parameters: Sequence[Any]
+        self, flat: Tensor, gradients: tuple[Gradient, ...], parameters: Sequence[Tensor]
     ) -> Messages:
+        """Apply a pending choice, and return the bucket's messages under the present method."""
         if is_capturing(flat.device):
             self._stay()
         elif self._next is not None:
@@ -117,6 +122,7 @@ class AutoExchange(LowRankExchange):
         return Exchange._prepare(self, flat, gradients, parameters)
 
     def _take(self, choice: _Choice) -> None:
+        """Switch to the chosen method, and log the choice."""
         self._next = None
         self._present = choice.candidate
         if self.is_exact:

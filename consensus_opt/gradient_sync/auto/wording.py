@@ -7,7 +7,7 @@ from consensus_opt.worker.log.wording import duration, speed
 
 
 def measured(chooser: Chooser) -> str:
-    """Give the figures behind a choice, with the value for ``auto(link=)``."""
+    """Describe the measurements behind a choice, and the ``auto(link=)`` that matches them."""
     conditions = chooser.conditions
     assert conditions is not None
     bandwidth, latency = conditions.link

@@ -1,4 +1,4 @@
-"""Consensus control for low-rank gradients: the rank of each matrix holds its workers together.
+"""Chooses the rank of each matrix, so that the workers' offsets stay small enough.
 
 The *consensus distance* of a matrix is how far a worker's residual is going to move the weights,
 relative to their size. It grows with the root of the *lag*, the number of steps for which a
@@ -25,29 +25,34 @@ RANKS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128)
 MIN_RANK = 4
 """Fewer vectors miss directions of high curvature, and cost loss even at a small distance."""
 TARGET = 0.08
-"""The consensus distance, before ``tolerance``."""
+"""The consensus distance that control aims at, before ``tolerance`` scales it."""
 FEW_WORKERS = 4
-"""However large the steps are, a gradient of up to so many workers may wait for one step.
+"""With up to this many workers, a lag of one step is allowed however large the steps are.
 
-With more workers it may wait for proportionally less, because each one's gradient is noisier.
+With more workers the allowed lag is proportionally less, because each one's gradient is noisier.
 """
 MAX_LAG = 16.0
-"""However small the steps are, no gradient waits longer, before ``tolerance``."""
+"""The longest lag that is allowed however small the steps are, before ``tolerance`` scales it."""
 EARLY_LAG = 0.02
-"""Nor does it wait for more than this share of the steps so far."""
+"""Early in training, the lag is also limited to one step plus this share of the steps so far."""
 MAX_DRIFT = 0.1
 """The most that a steady deviation of a worker may add to its residual, relative to the noise."""
 MIN_UPDATED = 0.8
+"""The least share of the passes that must be followed by an update, and that must have offsets."""
 MIN_EXPLAINED = 0.6
-"""Adam and SGD reach 0.9, and Muon, which loses by factors of any rank, stays below 0.5."""
+"""The least share of the weights' moves that the fit in ``response`` must explain.
+
+Adam and SGD reach 0.9. Muon stays below 0.5, and trains worse with factors of any rank.
+"""
 MAX_MASKED = 0.1
+"""The largest share of a matrix that may be masked, if it is to travel as factors."""
 FIRST_DECISION, LONGEST_WINDOW = 3, 32
 """The passes before the first decision, and the most passes between two."""
 VALUE_BYTES = row_bytes(BITS) / BLOCK
 
 
 class Obstacle(Enum):
-    """Why a worker cannot look ahead in a matrix, which then takes 4 bits; for the log."""
+    """A reason why a matrix travels whole in 4 bits instead of as factors; the log shows it."""
 
     MISSED = (
         "their gradients do not come from a call of a module in training mode that returns "
@@ -67,7 +72,15 @@ class Obstacle(Enum):
 
 
 class Reading(NamedTuple):
-    """The mean of the workers' ``Measures`` of one matrix, and what their hosts have seen."""
+    """What is known of one matrix at a decision, averaged over the workers.
+
+    The first seven fields are those of ``response.Measures``.
+
+    Attributes:
+        missed: The share of the backward passes that ran without offsets.
+        written: Above 0 if a forward pass has written to the weights.
+        age: The number of passes in the training so far.
+    """
 
     lag: float
     distance: float
@@ -96,14 +109,16 @@ class Reading(NamedTuple):
 
 
 class Control:
-    """Chooses the ranks of matrices with these shapes, in a job of so many workers.
+    """Chooses a rank for each of the matrices with these ``shapes``.
 
     Attributes:
-        ranks: The present ones.
-        obstacles: That of each matrix at the last decision, if it had one.
-        distance: The root mean square of the consensus distances; None before any factors.
-        target: The same of the distances to hold; None also with a fixed share.
-        is_limited: Whether the budget has lowered a rank in the last decision.
+        ranks: The current rank of each matrix; 0 if it travels whole.
+        obstacles: For each matrix, what ruled out factors at the last decision, or None.
+        distance: The root mean square of the matrices' consensus distances; None while no matrix
+            has been measured with factors.
+        target: The root mean square of the distances that control aims at. It is None if
+            ``distance`` is, or if the settings fix the share of bytes.
+        is_limited: Whether the ranks wanted at the last decision exceeded the budget of bytes.
     """
 
     def __init__(self, settings: LowRank, shapes: Sequence[tuple[int, int]], workers: int) -> None:

@@ -1,4 +1,4 @@
-"""Brings the workers' measures of a group together, so that all ranks choose the same ranks."""
+"""Gathers the measurements of all workers, so that they all choose the same matrix ranks."""
 
 import logging
 import math
@@ -23,17 +23,17 @@ from consensus_opt.methods.low_rank import LowRank
 
 _HOST = torch.device("cpu")
 _QUIET_PASSES = 16
-"""The measures of so many first passes are too noisy to name an obstacle in the log."""
+"""No obstacle is logged during this many first passes, whose measurements are too noisy."""
 _TOO_FAR = 2.0
-"""Under a budget, a distance of so many times the target gets a warning."""
+"""If a budget keeps the distance above this multiple of its target, the log warns."""
 
 
 class Surroundings(NamedTuple):
-    """What a decision has to know beside its group.
+    """What a decision needs to know about the job, beyond the group that it concerns.
 
     Attributes:
         age: The passes of the training so far, with those before a checkpoint.
-        other_bytes: What the gradients that belong to no group take in a pass's messages.
+        other_bytes: The bytes of a pass's gradients that belong to no group.
         share: The group's part of the values of all groups, and so of the budget.
     """
 
@@ -65,7 +65,8 @@ class Decisions:
     def after_pass(self, surroundings: Callable[[], Surroundings]) -> bool:
         """Measure or decide, if that is due, and tell whether it has decided; collective.
 
-        On a GPU the decision comes a pass after its measures, so that the device never runs dry.
+        On a GPU the decision comes one pass after the measurements, so that the host does not stall
+        the device while it waits for them. ``surroundings`` is called only for a decision.
         """
         group = self._group
         if group.passes == self._due:
@@ -76,7 +77,8 @@ class Decisions:
             self._due += window_after(group.passes)
             if self._measures.event is not None:
                 return False
-        measures, self._measures = self._measures, None
+        measures = self._measures
+        self._measures = None
         if measures is None:
             return False
         if measures.event is not None:
@@ -89,7 +91,7 @@ class Decisions:
         *sampled, written = measures.unbind(1)
         missed, age = (torch.full_like(written, each) for each in (self._missed, surroundings.age))
         rows = self._of_all_ranks(torch.stack([*sampled, missed, written, age], -1))
-        readings = [Reading(*map(_mean, each)) for each in rows.permute(1, 2, 0).tolist()]
+        readings = [Reading(*map(_mean, of_ranks)) for of_ranks in rows.permute(1, 2, 0).tolist()]
         before = control.obstacles
         control.decide(readings, self._budget(surroundings))
         self.has_missed = Obstacle.MISSED in control.obstacles

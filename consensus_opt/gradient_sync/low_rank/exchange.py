@@ -1,8 +1,9 @@
-"""The exchange of ``low_rank_gradients()``: it shortens each bucket before that is sent in 4 bits.
+"""The exchange of ``low_rank_gradients()``: it shortens each bucket, and sends it in 4 bits.
 
-Matrices join a ``Group`` at the end of the first pass that exchanges them, and travel whole until
-control has measured them. So does any bucket that is out of the ordinary. Which one is follows
-from the order of the buckets alone, which all ranks share.
+A matrix joins a ``Group`` at the end of the first pass that exchanges it, and travels whole until
+control has measured it. A bucket also travels whole if it repeats a gradient of the same pass,
+comes from no backward pass, is captured by a CUDA graph, or has matrices of several groups. All
+ranks agree on these cases, because they start the same buckets in the same order.
 """
 
 import math
@@ -32,7 +33,7 @@ from consensus_opt.transports.transport import Transport
 
 
 class LowRankExchange(Exchange):
-    """Averages buckets in factors, and gives the training passes their offsets."""
+    """Averages the matrices in each bucket as factors, and shifts the weights during passes."""
 
     def __init__(self, settings: LowRank) -> None:
         self._settings = settings
@@ -41,17 +42,17 @@ class LowRankExchange(Exchange):
         super().__init__(BITS)
 
     def connect(self, transport: Transport) -> None:
-        """Start anew, because other ranks may have no state that matches this one's."""
+        """Use this transport, and drop all groups: the new peers may have no matching state."""
         super().connect(transport)
         self._forget_groups()
 
     def _forget_groups(self) -> None:
         self._groups: dict[Group, Decisions] = {}
         self._plans: dict[tuple[Gradient, ...], Plan | None] = {}  # None without matrices
-        self._parameters: dict[str, Any] = {}
+        self._parameters: dict[str, Tensor] = {}
         self._exchanged: dict[str, Gradient] = {}  # the gradients of this pass
         self._members: dict[str, Member] = {}  # the matrices of this pass that have no plan
-        self._shared: list[Offset] = []
+        self._shared: list[Offset] = []  # offsets of other ranks, for weights that we use too
 
     def close(self) -> None:
         self._passes.remove()
@@ -74,8 +75,9 @@ class LowRankExchange(Exchange):
         self._values_sent += bucket.flat.numel()
 
     def _prepare(
-        self, flat: Tensor, gradients: tuple[Gradient, ...], parameters: Sequence[Any]
+        self, flat: Tensor, gradients: tuple[Gradient, ...], parameters: Sequence[Tensor]
     ) -> Messages:
+        """Return the messages of a bucket: with factors if it has a plan, and else whole."""
         if is_capturing(flat.device):
             return self._for_graph(flat, gradients)
         is_repeated = any(each.name in self._exchanged for each in gradients)
@@ -98,7 +100,10 @@ class LowRankExchange(Exchange):
         return FactorMessages(message, plan.layout, self.place, residuals, None, plan, flat)
 
     def _make_plan(self, gradients: tuple[Gradient, ...], device: torch.device) -> None:
-        """Plan a bucket if one group has all of its matrices, or else let them join one."""
+        """Make the ``Plan`` of a bucket, if one group holds all of its matrices.
+
+        Otherwise its matrices are noted, and join a group at the end of the pass.
+        """
         members = [member for each in gradients if (member := self._member(each, device))]
         group = next((each for each in self._groups if _holds(each, members)), None)
         if not members:
@@ -116,7 +121,7 @@ class LowRankExchange(Exchange):
                 residuals.take(name)
 
     def _member(self, gradient: Gradient, device: torch.device) -> Member | None:
-        """Return the matrix of a gradient, if its weights can take an offset."""
+        """Describe a gradient as a matrix for factors; None if it or its weights do not suit."""
         parameter = self._parameters[gradient.name]
         values = self.storage.values(parameter)
         if type(values) is not Tensor or not values.is_floating_point() or values.device != device:
@@ -135,7 +140,10 @@ class LowRankExchange(Exchange):
 
     @contextmanager
     def look_ahead(self, is_backward: bool = True) -> Iterator[None]:
-        """Subtract the offsets from the weights for a block, which computes with them."""
+        """Subtract the offsets from the weights, and restore the weights when the block ends.
+
+        ``is_backward`` says whether the block contains a backward pass, or only a forward pass.
+        """
         with ExitStack() as undo:
             undo.callback(self.storage.after_write)
             with torch.inference_mode(False), torch.no_grad(), without_autocast():
@@ -146,9 +154,10 @@ class LowRankExchange(Exchange):
                         group.shift(weights, is_backward, undo)
                         if group.checks_writes and not is_backward:
                             group.watch_writes(weights, frozen(), undo)
-                for offset in self._shared if groups else ():
-                    undo.callback(offset.weights.copy_, offset.weights.clone())
-                    offset.weights.sub_(offset.values)
+                if groups:
+                    for offset in self._shared:
+                        undo.callback(offset.weights.copy_, offset.weights.clone())
+                        offset.weights.sub_(offset.values)
             self.storage.after_write()
             yield
             awaits_backward = torch.is_grad_enabled() and sys.exception() is None
@@ -178,7 +187,9 @@ class LowRankExchange(Exchange):
     @torch.no_grad()
     @without_autocast()
     def end_pass(self) -> None:
-        exchanged, self._exchanged = self._exchanged, {}
+        """Learn from the pass, choose new ranks if due, and make the next bases and offsets."""
+        exchanged = self._exchanged
+        self._exchanged = {}
         if self.place.workers == 1:
             return
         self._regroup(exchanged)
@@ -192,7 +203,10 @@ class LowRankExchange(Exchange):
         self._shared = self.storage.share(self._own_offsets)
 
     def end_pass_without_factors(self) -> None:
-        """End a pass after which no factors are sent: free their state, and keep only the age."""
+        """End a pass in place of :meth:`end_pass`, if the next pass will send no factors.
+
+        This frees all low-rank state except the number of passes so far.
+        """
         self._loaded_age += 1 + max((each.passes for each in self._groups), default=0)
         self._loaded.clear()
         self._drop_plans(list(self._plans))
@@ -218,7 +232,8 @@ class LowRankExchange(Exchange):
     def _regroup(self, exchanged: Collection[str]) -> None:
         """Put new matrices into one group with the others of this pass, for each dtype and device.
 
-        The group starts from nothing, which happens only when the script changes what it trains.
+        The new group replaces the old one, and starts without residuals or bases. After the first
+        pass, that happens only when the script changes which parameters it trains.
         """
         by_kind: dict[tuple[torch.dtype, torch.device], dict[str, Member]] = {}
         while self._members:
@@ -251,11 +266,12 @@ class LowRankExchange(Exchange):
         return values
 
     def _find_modules(self, group: Group, has_missed: bool = False) -> None:
+        """Wrap the modules that hold a group's parameters, so that their passes get offsets."""
         if not self.across.batch:  # stacked workers call look_ahead() themselves
             self._passes.find((self._parameters[name] for name in group.numbers), has_missed)
 
     def _follow(self, group: Group, decisions: Decisions) -> None:
-        """Carry out a decision of control."""
+        """Apply the ranks that control has just chosen, and drop the plans that they outdate."""
         if decisions.has_missed:
             self._find_modules(group, has_missed=True)
         group.follow_ranks(lambda name: self._loaded.pop(name, None))
@@ -284,13 +300,18 @@ class LowRankExchange(Exchange):
         saved = super().save()
         if saved is None:
             return None
-        held = self._loaded | {k: v for each in self._groups for k, v in each.residuals().items()}
+        held = self._loaded | {
+            name: residual for group in self._groups for name, residual in group.residuals().items()
+        }
         age = self._loaded_age + max((each.passes for each in self._groups), default=0)
         matrices = [[name, values.to("cpu", copy=True)] for name, values in held.items()]
         return saved | {"matrices": matrices, "age": age}
 
     def load(self, saved: dict[str, Any] | None) -> None:
-        """Load the residuals. One whose matrix travels whole for now is kept until that changes."""
+        """Load the residuals of the quantization and of the matrices.
+
+        The residual of a matrix that travels whole for now is kept until the matrix gets a rank.
+        """
         super().load(saved)
         self._loaded_age: int = (saved or {}).get("age", 0)
         is_own = saved is not None and saved["of"] == self._key

@@ -1,12 +1,17 @@
 """The state of the matrices that a backward pass exchanges together.
 
-All ranks hold the same bases and ranks, because these follow only from the messages. They are never
-loaded, so no load can make ranks disagree. Residuals and offsets are each worker's own.
+A *group* holds such matrices of one dtype and device, so that one kernel can serve them all. Each
+matrix is a *member*, known by its *number* in the group. A matrix has two *sides*, its rows and its
+columns, each with a basis. The sides of all members lie one after the other along one axis.
+
+All processes hold the same bases and matrix ranks, because these follow only from the messages.
+They are never loaded, so no load can make processes disagree. Residuals and offsets are each
+worker's own.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -29,7 +34,10 @@ _SPARE_PASSES = 2
 
 
 class Member(NamedTuple):
-    """The whole rows of a gradient: ``height`` rows of ``width`` values, after ``skip`` values."""
+    """The matrix inside a gradient: ``height`` rows of ``width`` values, after ``skip`` values.
+
+    It is the whole gradient, unless that is a flat slice which begins or ends inside a row.
+    """
 
     gradient: Gradient
     skip: int
@@ -62,7 +70,7 @@ class Member(NamedTuple):
         return self.height * self.width
 
     def sample(self) -> tuple[np.ndarray, np.ndarray]:
-        """Return the rows and the columns of its sample, which are the same on every worker."""
+        """Return the rows and columns whose crossings are sampled; all workers pick the same."""
         generator = np.random.RandomState(0)
         rows, columns = (
             np.resize(generator.permutation(size), SAMPLE_SIDE)
@@ -71,23 +79,25 @@ class Member(NamedTuple):
         return rows, columns
 
     def sampled_values(self) -> np.ndarray:
-        """Return the positions of its sample among its values."""
+        """Return the positions of the sampled values in the flattened matrix."""
         rows, columns = self.sample()
         return np.ravel(rows[:, None] * self.width + columns)
 
 
 class Group:
-    """Matrices whose weights have one dtype and one device, for so many workers of this process.
+    """The low-rank state of matrices whose weights have one dtype and one device.
+
+    ``workers`` is the number of workers in this process, which is 1 unless they are stacked.
 
     Attributes:
         numbers: The number of each member, by its name.
-        matrices: By their numbers, those that travel as factors.
-        own_factors: What each worker sends in this pass, along the axis of the ``sides``.
-        mean_factors: The mean that all workers have last received.
+        matrices: The state of the members that travel as factors, by their numbers.
+        own_factors: What each worker sends as factors in this pass, along the ``sides``.
+        mean_factors: The mean of the factors over all workers, as last received.
         own_samples: The samples of each worker's gradients in this pass.
-        mean_samples: The same of their mean.
-        is_exchanged: Whether this pass has exchanged any of them.
-        missed: The passes since the last measures whose backward pass had no offsets.
+        mean_samples: The samples of the averaged gradients in this pass.
+        is_exchanged: Whether this pass has exchanged any member.
+        missed: The number of backward passes without offsets since the last measurement.
         written: For each member, whether a forward pass has written to its weights.
     """
 
@@ -119,7 +129,7 @@ class Group:
         self._weight_samples: Tensor | None = None
         self.passes = self.missed = 0
         self._unexchanged = 0  # the backward passes since the last exchange
-        self._accumulated = 0  # the most of them that an exchange has had
+        self._accumulated = 0  # the most backward passes that one exchange has covered
         self.written = self._zeros(len(members))
         self.checks_writes = True
         self._index_samples()
@@ -132,7 +142,7 @@ class Group:
         return torch.zeros(shape, dtype=torch.float32, device=self.device)
 
     def _index_samples(self) -> None:
-        """Find the samples among the sides, and in a flat copy of all weights."""
+        """Compute the indices of the samples: in the sides, in all weights, and in each matrix."""
         places, values, start = [], [], 0
         for number, member in enumerate(self.members):
             rows, columns = member.sample()
@@ -149,9 +159,10 @@ class Group:
     # ------------------------------------------------------------------ a training pass
 
     def is_current(self, is_backward: bool) -> bool:
-        """Count a pass, and tell whether it takes the offsets.
+        """Count a forward or backward pass, and tell whether the offsets apply to it.
 
-        Long after their last exchange it does not: the script has gone on with another optimizer.
+        They do not apply long after the group's last exchange, because the script has then gone on
+        with another optimizer.
         """
         self._unexchanged += is_backward
         return self._unexchanged <= 2 * self._accumulated + _SPARE_PASSES
@@ -204,18 +215,23 @@ class Group:
         self.checks_writes = self.is_exchanged = False
 
     def take_measures(self) -> Tensor:
-        """Return each worker's ``Measures`` of the members, and then whether they were written."""
+        """Return each worker's stacked ``Measures`` of the members, with ``written`` appended."""
         residuals = torch.zeros_like(self.own_samples)
-        for number, each in self.matrices.items():
-            residuals[:, number] = each.residual.flatten(1)[:, self._sampled_values[number]]
+        for number, matrix in self.matrices.items():
+            residuals[:, number] = matrix.residual.flatten(1)[:, self._sampled_values[number]]
         self.checks_writes = True
         measures = self.response.take_measures(residuals)
         return torch.cat([measures, self.written.expand(self._workers, 1, -1)], 1)
 
     def follow_ranks(self, loaded: Callable[[str], Tensor | None]) -> None:
-        """Give the members the ranks of the control. One that leaves factors drops its residual."""
+        """Give the members the ranks that control has chosen.
+
+        A member whose rank falls to 0 drops its residual. A member that begins to travel as factors
+        takes its residual from ``loaded(name)``, if a checkpoint had one.
+        """
         ranks = self.control.ranks
-        earlier, self.matrices = self.matrices, {}
+        earlier = self.matrices
+        self.matrices = {}
         for number, rank in enumerate(ranks):
             if rank:
                 matrix = earlier.get(number) or self._new_matrix(number, loaded)
@@ -253,7 +269,7 @@ class Group:
 
     # ------------------------------------------------------------------ checkpoints
 
-    def residuals(self) -> Mapping[str, Any]:
+    def residuals(self) -> Mapping[str, Tensor]:
         """Return the residuals by name."""
         members = self.members
         return {members[i].gradient.name: each.residual for i, each in self.matrices.items()}

@@ -7,7 +7,7 @@ from consensus_opt.gradient_sync.link import probe_of
 from consensus_opt.transports.transport import SoloTransport
 
 _HIDING = 0.5
-"""The share of a step's computation behind which messages travel: most of the backward pass."""
+"""The share of a step's computation that messages can overlap: most of the backward pass."""
 _MOST_BYTES = 1 << 22
 _DECISIONS_PER_PROBE = 16
 
@@ -22,7 +22,10 @@ class LinkBudget:
         self._bandwidth = 0.0
 
     def hidden_bytes(self) -> float:
-        """Return what the ranks of a node that hold this shard can send in a step; collective."""
+        """Return the bytes that the link carries while a step computes; collective.
+
+        They are the budget of all ranks of a node that hold this shard of the model.
+        """
         exchange = self._exchange
         probe = probe_of(exchange, SoloTransport(), self._device)
         with exchange.waiting(torch.device("cpu")):

@@ -24,19 +24,21 @@ from consensus_opt.transports.transport import Done, Pending, Then, Transport
 
 
 class Plan:
-    """How a bucket with these gradients is sent, for as long as their ranks stay.
+    """Says where a bucket's gradients go in its short message; valid until a rank changes.
 
     Attributes:
-        layout: That of the message.
-        own_names: Those parts of the message that are no whole gradients.
-        factored: The numbers of the gradients that travel as factors, with their ranks.
+        layout: The layout of the short message.
+        size: The number of values in the short message.
+        own_names: The names of the message's parts that are not whole gradients: the factors, and
+            the incomplete rows at either end of a flat slice.
+        factored: The rank of each matrix that travels as factors, by its number in the group.
     """
 
     def __init__(self, gradients: Sequence[Gradient], group: Group, place: Place) -> None:
         self.group = group
         self.factored = ranks_of(gradients, group)
         whole: list[Gradient] = []
-        self._spans: list[slice] = []  # where each of those lies in the bucket
+        self._spans: list[slice] = []  # where each whole piece lies in the bucket
         matrices, chunks, numbers, samples = [], [], [], []
         start = 0
         for gradient in gradients:
@@ -72,7 +74,10 @@ class Plan:
         self.size = sum(each.size for each in self.layout.gradients)
 
     def shorten(self, flat: Tensor, message: Tensor) -> None:
-        """Write the message of a bucket; that is the bucket itself if nothing is factored."""
+        """Fill ``message`` from the bucket ``flat``, and sample the worker's own gradients.
+
+        If no matrix is factored, ``message`` is the bucket itself, and only the samples are taken.
+        """
         group = self.group
         self._sample(flat, group.own_samples)
         if not self.factored:
@@ -85,7 +90,7 @@ class Plan:
         torch.index_select(own, -2, self._chunks.on_device(), out=factors)
 
     def restore(self, message: Tensor, flat: Tensor) -> None:
-        """Write what the mean message stands for to the bucket."""
+        """Expand the averaged ``message`` into the bucket ``flat``, and sample the mean."""
         group = self.group
         if self.factored:
             whole, factors = self._parts(message)
@@ -117,7 +122,12 @@ def ranks_of(gradients: Sequence[Gradient], group: Group) -> dict[int, int]:
 
 @dataclass(eq=False)
 class FactorMessages(BucketMessages):
-    """The messages of a bucket under a plan; ``flat`` is the short message in fp32."""
+    """The messages of a bucket that is shortened before it is sent, and expanded afterwards.
+
+    Attributes:
+        bucket: The gradients. The inherited ``flat`` is the short message in fp32, or the bucket
+            itself if no matrix is factored.
+    """
 
     plan: Plan
     bucket: Tensor
@@ -127,7 +137,7 @@ class FactorMessages(BucketMessages):
         return self.bucket.nbytes
 
     def _residual(self, residuals: Residuals, rows: list[list[int]]) -> Tensor:
-        """Forget the rounding errors of the last factors, which belong to other bases."""
+        """Return the residuals with the factors' part zeroed, since the bases have changed."""
         residual = super()._residual(residuals, rows)
         if self.plan.factored:
             runs = residual.split_with_sizes([*chain(*rows)])

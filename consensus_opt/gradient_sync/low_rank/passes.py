@@ -29,14 +29,14 @@ _CALL = "_compiled_call_impl"
 _DEEPEST = 2
 """If passes are missed, modules down to so many levels below the outermost are wrapped too."""
 _STEPS_OF_A_CACHE = 4
-"""Calls without gradients in so many steps in a row belong to the training."""
+"""Calls under ``no_grad()`` count as training once this many steps in a row have had one."""
 
 type LookAhead = Callable[[bool], AbstractContextManager[None]]
-"""Returns a block in which the weights have their offsets; True stands for a backward pass."""
+"""Returns a context manager that applies the offsets; its argument is True for a backward pass."""
 
 
 class Passes:
-    """Runs each training pass of some parameters' modules inside of ``look_ahead``."""
+    """Wraps modules, so that their forward and backward passes run inside ``look_ahead``."""
 
     def __init__(self, look_ahead: LookAhead) -> None:
         self._look_ahead = look_ahead
@@ -49,7 +49,11 @@ class Passes:
         self._steps_with_such_calls = _STEPS_OF_A_CACHE  # in a row
 
     def find(self, parameters: Iterable[Tensor], has_missed: bool = False) -> None:
-        """Wrap the outermost modules that hold these parameters."""
+        """Wrap the outermost modules that hold these parameters.
+
+        ``has_missed`` says that some passes have bypassed the wrappers. Modules one level further
+        down are then wrapped too.
+        """
         parameters = list(parameters)
         self._device = parameters[0].device
         if has_missed:
@@ -86,7 +90,10 @@ class Passes:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def begin(self, module: nn.Module) -> ExitStack | None:
-        """Begin a pass, if this call of a module is one; closing the result ends it."""
+        """Apply the offsets if this call of a module is a training pass, or else return None.
+
+        Hand the result to :meth:`end`, which restores the weights.
+        """
         if self._is_inside or not unwrapped(module).training:
             return None
         if torch._C._is_tracing() or is_capturing(self._device):
@@ -98,12 +105,12 @@ class Passes:
         return self._enter(is_backward=False)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def end(self, block: ExitStack, outputs: Any) -> None:
-        """End a forward pass, and wait for the backward pass through its outputs."""
+    def end(self, block: ExitStack, outputs: object) -> None:
+        """End a forward pass, and hook its outputs so that the backward pass gets offsets too."""
         block.close()
-        for each in tree_leaves(outputs):
-            if isinstance(each, Tensor) and each.grad_fn is not None:
-                _prepend_hook(each, self._begin_backward)
+        for output in tree_leaves(outputs):
+            if isinstance(output, Tensor) and output.grad_fn is not None:
+                _prepend_hook(output, self._begin_backward)
 
     def _enter(self, is_backward: bool) -> ExitStack:
         with ExitStack() as stack:
@@ -119,7 +126,10 @@ class Passes:
 
 
 class _EndOfBackward:
-    """Ends a block. A backward pass that raises drops its callbacks, which ends the block too."""
+    """An autograd callback that restores the weights at the end of a backward pass.
+
+    A backward pass that raises drops its callbacks uncalled, so ``__del__`` restores them too.
+    """
 
     def __init__(self, block: ExitStack) -> None:
         self._block = block
@@ -131,7 +141,7 @@ class _EndOfBackward:
 
 
 class _Call:
-    """Takes the calls of a module, until it is removed or its ``Passes`` are gone."""
+    """Intercepts the calls of a module, until it is removed or its ``Passes`` are collected."""
 
     def __init__(self, passes: Passes, module: nn.Module) -> None:
         self.module = ref(module)
@@ -140,7 +150,7 @@ class _Call:
         vars(module)[_CALL] = self
 
     def takes_calls_of(self, module: nn.Module) -> bool:
-        """Tell whether it does; a later ``module.compile()`` replaces it."""
+        """Tell whether this wrapper is still installed; ``module.compile()`` replaces it."""
         call = vars(module).get(_CALL)
         while isinstance(call, _Call) and call is not self:
             call = call._earlier
@@ -167,7 +177,7 @@ class _Call:
             passes.end(block, outputs)
         return outputs
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[type[None], tuple[()]]:
         """Become None in a copy of a module whose ``__getstate__`` keeps this, as DDP's does."""
         return type(None), ()
 
@@ -178,8 +188,8 @@ skip_code(_Call.__call__.__code__)  # Dynamo may inline it, but must not compile
 def _may_record_gradients() -> bool:
     """Tell whether this call records gradients, now or when reentrant checkpointing repeats it.
 
-    The latter runs inside an autograd function, which unlike ``no_grad()`` turns off the forward
-    mode too.
+    Reentrant checkpointing makes its first call inside an autograd function. Unlike ``no_grad()``,
+    such a function also turns off forward-mode differentiation.
     """
     is_in_function = not (torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled())
     return torch.is_grad_enabled() or is_in_function

@@ -23,11 +23,11 @@ SAMPLE_SIDE = 32
 AVERAGE_RATE = 0.1
 """The weight of the latest gradient in their moving average, as in the usual momentum."""
 SQUARES_RATE = 0.02
-"""The same for the average of their squares."""
+"""The weight of the latest gradient in the moving average of the squared gradients."""
 FIT_RATE = 0.2
 """The weight of the latest step in the fit, which has to follow a warm-up."""
 MAX_REACH = 8.0
-"""No gradient is taken to move a weight further, in the end, than so many steps do."""
+"""Caps the reach: in all, a gradient moves a weight at most as far as this many steps do."""
 SPIKE = 16.0
 """A gradient is a spike if its square exceeds the usual one by this factor."""
 RIDGE = 1.001
@@ -35,7 +35,14 @@ _TINY = 1e-37
 
 
 class Samples(NamedTuple):
-    """The sampled values of one pass; ``weights`` is None if the pass had no offsets."""
+    """The values of one pass at the sampled positions of each matrix.
+
+    Attributes:
+        own: The worker's own gradients.
+        mean: The averaged gradients.
+        weights: The weights without offsets; None if the pass bypassed the wrapped modules.
+        scales: The product of the scales of each position's row and column.
+    """
 
     own: Tensor
     mean: Tensor
@@ -47,10 +54,10 @@ class Measures(NamedTuple):
     """What a worker has measured of each matrix in some passes.
 
     Attributes:
-        lag: The square of the residual over that of a gradient, so the steps for which gradients
-            wait if they are mostly noise.
+        lag: The squared norm of the residual over that of a gradient. If gradients are mostly
+            noise, this is the number of steps for which they wait.
         distance: The square of the move that the residual will cause, relative to the weights.
-        step: The same for one gradient.
+        step: The square of the move that one gradient causes, relative to the weights.
         steady: The share of the worker's deviation from the mean gradient that persists.
         updated: The share of the passes after which the weights went down their gradient.
         explained: The share of the moves that the best fit and the weights' rounding explain.
@@ -68,13 +75,13 @@ class Measures(NamedTuple):
 
 
 class Response:
-    """The fit for so many workers and matrices, whose weights have this dtype.
+    """Fits the optimizer's response for each worker and matrix; ``dtype`` is the weights'.
 
     Attributes:
-        reach: That of each matrix.
-        is_adaptive: Whether its divisor is the scale.
-        kept: The share of the residual to keep. It is below 1 after a spike: the script clips or
-            skips that, so its remainder must not leak into later steps.
+        reach: For each matrix, how far one unit of gradient moves a weight in the end.
+        is_adaptive: For each matrix, whether the fit divides by the scales, as for Adam.
+        kept: The share of the residual to keep. It is below 1 after a spike of the gradient. The
+            script clips or skips a spike, so its remainder must not leak into later steps.
     """
 
     def __init__(
@@ -99,14 +106,14 @@ class Response:
     def gain(self) -> Tensor:
         """The share of its residual by which a worker looks ahead.
 
-        A worker's residual only estimates the mean one. It does so the worse, the less of the
-        workers' gradients survives their averaging, which with n workers and noise is ``1 / n``.
+        A worker's residual is only an estimate of the mean residual. The estimate is poor if little
+        of the workers' gradients survives averaging: with n workers and pure noise, ``1 / n`` does.
         """
         surviving = self._products[..., 2, 2] / self._usual.clamp(min=_TINY)
         return surviving.mul_(2).sqrt_().clamp_(max=1)
 
     def add(self, samples: Samples) -> None:
-        """Take the samples of a pass."""
+        """Add the samples of a pass, and fit the move of the weights since the pass before."""
         gradients = torch.stack([samples.own, samples.mean]).nan_to_num_(0.0, 0.0, 0.0)
         squares = gradients.div(samples.scales).square_().sum(-1).nan_to_num_()
         most = torch.where(self._usual > 0, SPIKE * self._usual, squares)
@@ -128,6 +135,7 @@ class Response:
             self._fit(last, (last.weights - samples.weights).nan_to_num_(0.0, 0.0, 0.0))
 
     def _fit(self, last: Samples, move: Tensor) -> None:
+        """Update the least-squares fit with the ``move`` that followed the gradients ``last``."""
         plain = torch.stack([last.mean, self._average], -2)
         scaled = plain / last.scales.unsqueeze(-2)
         normalized = plain * (self._squares + _TINY).rsqrt_().unsqueeze(-2)

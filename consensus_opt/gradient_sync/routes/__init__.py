@@ -1,4 +1,8 @@
-"""Chooses the gradient route of an optimizer. CONTRIBUTING.md lists the routes."""
+"""Chooses the gradient route of an optimizer. CONTRIBUTING.md lists the routes.
+
+A route decides which ranks average their gradients. It has two *settings*: within a worker, for
+local steps, and across all workers, for the methods of this package.
+"""
 
 from typing import Any
 
@@ -9,7 +13,10 @@ lazy from consensus_opt.gradient_sync.routes.ddp import DDPRoute  # torch may la
 
 
 def find_route(optimizer: Any, transport: Transport, is_default: bool) -> Route:
-    """Return a route for these workers, which ``find_transport`` has made if ``is_default``."""
+    """Return the route for an optimizer whose workers this transport connects.
+
+    ``is_default`` says that ``find_transport`` has made the transport, and not the script.
+    """
     workers = optimizer.workers
     if transport.batch or workers.context.is_elastic:
         return Route(transport)

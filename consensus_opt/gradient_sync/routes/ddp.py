@@ -37,7 +37,7 @@ _WRAPPED: WeakKeyDictionary[DDP, set[int]] = WeakKeyDictionary()
 
 
 class DDPRoute(Route):
-    """Routes each DDP around an optimizer's parameters, wherever and whenever the script makes it.
+    """Sets the hook of each DDP around an optimizer's parameters, whenever that DDP is made.
 
     With a ``transport=`` of the script's own, local steps leave DDP as the script has set it up.
     """
@@ -85,7 +85,7 @@ class DDPRoute(Route):
             for module in model.modules():
                 self._release(module)
 
-    def _route_within(self, found: DDP, owner: Any) -> None:
+    def _route_within(self, found: DDP, owner: nn.Module | None) -> None:
         """Route a DDP within this worker, unless a plain optimizer may rely on its averaging."""
         self._refuse_subgroup(found)
         self._release(found)
@@ -118,7 +118,7 @@ class DDPRoute(Route):
             self._without_ddp.transport = self.transport
             self._without_ddp.across_workers(exchange)
 
-    def _connect(self, found: DDP, owner: Any) -> None:
+    def _connect(self, found: DDP, owner: nn.Module | None) -> None:
         """Give all buckets of a DDP to the exchange, also those of plain optimizers."""
         assert self._exchange is not None
         self._check(found, may_widen=self._is_changed)
@@ -146,7 +146,10 @@ class DDPRoute(Route):
             )
 
     def layout(self) -> dict[str, object]:
-        """Describe the buckets, which each worker of several ranks has ordered by itself."""
+        """Return a checksum of the order of DDP's buckets, for the workers to compare.
+
+        Under local steps, each worker of several ranks has rebuilt its buckets by itself.
+        """
         if self._group is None or self._exchange is not None:
             return {}
         rebuilt = [each for each in self._finder.existing() if each._has_rebuilt_buckets]
@@ -186,7 +189,7 @@ class DDPRoute(Route):
         self._claimed |= set(map(id, self._inventory.engine.parameters()))
         self._is_new = True
 
-    def _search(self, on_found: Callable[[DDP, Any], None]) -> None:
+    def _search(self, on_found: Callable[[DDP, nn.Module | None], None]) -> None:
         """Call back for each DDP. Identical workers also route those that are made in training."""
         self.watch = self._finder
         self._finder.search(WeakHook(on_found), never_ends=self._exchange is not None)
@@ -198,8 +201,9 @@ class DDPRoute(Route):
 
     def settle(self) -> None:
         self._without_ddp.settle()
-        for hook in self._hooks() if self._is_changed else ():
-            hook.connect_worker()
+        if self._is_changed:
+            for hook in self._hooks():
+                hook.connect_worker()
 
     def mark_rank_local(self) -> None:
         """Let each rank keep the parameters outside of DDP, such as its shard of a classifier.
@@ -267,7 +271,7 @@ class DDPRoute(Route):
         return filter(None, map(find_hook, self._finder.found))
 
 
-def _order_of_buckets(found: Any) -> list[int]:
+def _order_of_buckets(found: DDP) -> list[int]:
     position = {id(p): number for number, p in enumerate(found._module_parameters)}
     buckets = found.reducer._get_zeros_like_grad_buckets()
     return [position[id(p)] for bucket in buckets for p in bucket.parameters()]

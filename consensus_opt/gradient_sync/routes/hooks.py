@@ -18,7 +18,10 @@ from consensus_opt.transports.transport import Transport
 
 
 class _Negotiation:
-    """The means by which all ranks of a job agree on what to average; making it is collective."""
+    """The transport and the coordinator with which all ranks agree on the gradients to average.
+
+    Creating it is collective.
+    """
 
     def __init__(self, transport: Transport) -> None:
         if isinstance(transport, ReplicaTransport) and transport.world is not None:
