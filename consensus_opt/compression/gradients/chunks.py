@@ -25,12 +25,15 @@ class _Segment(NamedTuple):
 
 
 class Chunk:
-    """Consecutive blocks of a message, which are copied in spans, or by index in a strided run."""
+    """Consecutive blocks of a message, and where their values lie in the flat tensor.
+
+    Contiguous values are copied as slices, and the blocks of a run with gaps are copied by index.
+    """
 
     def __init__(self, rows: slice, segments: list[_Segment], device: torch.device) -> None:
         self.rows = rows
         self._in_flat: list[slice] = []  # the spans of contiguous values
-        self._in_blocks: list[slice] = []  # the same ones in the flattened blocks
+        self._in_blocks: list[slice] = []  # the same spans in the flattened blocks
         strided = []  # each whole block's row in the chunk, and its start in the flat tensor
         for run, offset, size, row in segments:
             whole = size // BLOCK if run.gap else 0
@@ -85,7 +88,7 @@ class Chunk:
 
 def _spans(values: Tensor, places: list[slice]) -> list[Tensor]:
     flat = values.view(-1)
-    return [flat[each] for each in places]
+    return [flat[span] for span in places]
 
 
 def chunks_of(runs: Sequence[Run], most: int, device: torch.device) -> Iterator[Chunk]:

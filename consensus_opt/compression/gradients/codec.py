@@ -12,10 +12,12 @@ With ``L = 7`` for 4 bits and ``L = 127`` for 8, a block ``g`` with the residual
 
 Each value has the shift of its column (see ``columns.py``), and K is ``KEPT_LEVELS``. Without
 column scales the shift is 0, and K is 1. So the residual (error feedback) moves a value by at most
-one level in a step, and by K in all, however large the gradient was that left it: a spike which the
-script has clipped, or one with another loss scale. Where ``g / step`` is 0, the code is 0 and ``e``
-stays. A block with inf or NaN has the scale NaN, and keeps all of ``e``. A subnormal ``g``, ``e``
-or quotient counts as 0, since some GPU kernels divide that way.
+one level in a step, and by K levels in all. That holds however large the gradient was that left the
+residual, such as a spike which the script has clipped, or a gradient with another loss scale.
+
+Where ``g / step`` is 0, the code is 0 and ``e`` stays. A block with inf or NaN has the scale NaN,
+and keeps all of ``e``. A subnormal ``g``, ``e`` or quotient counts as 0, since some GPU kernels
+divide that way.
 
 With 2 bits, symmetric codes would use only three of the four levels. So the codes are -2, -1, 0 and
 1, and the scale has the sign that gives the block's largest magnitude a negative code. If ``far``
@@ -23,13 +25,17 @@ is that magnitude, and ``near`` the largest one of the other sign, then ``|scale
 near / 1.5)``. So no value is more than half a level away from a code. Error feedback cannot make
 up for a value that stays above the code 1 in every step.
 
-A message has rows of ``row_bytes(bits)``, run after run. A block's row holds its codes in two's
-complement, the first in the lowest bits, and then the scale. With column scales, a run's blocks
-follow its ``header_rows``. In place of codes these hold unsigned shifts: the j-th is that of column
-``(start - origin + j) % columns``, up to the end of the last row. In place of a scale each holds
-the gradient's top, as an int16. With 2 bits, each header row is sent as two: one with the lower two
-bits of its shifts, and one with the upper two. A code times a step is exact in fp32, so every
-device decodes bitwise identical values, with or without fused multiply-adds.
+A message has rows of ``row_bytes(bits)`` bytes, run after run. A block's row holds its codes in
+two's complement, the first in the lowest bits, and then the scale.
+
+With column scales, each run begins with ``header_rows`` rows, its *header*. In place of codes, a
+header row holds unsigned shifts: the j-th shift belongs to the column ``(start - origin + j) %
+columns``, up to the end of the last row. In place of a scale, it holds the gradient's largest
+exponent, the *top*, as an int16. With 2 bits, each header row is sent as two rows: one with the
+lower two bits of its shifts, and one with the upper two.
+
+A code times a step is exact in fp32, so every device decodes bitwise identical values, with or
+without fused multiply-adds.
 """
 
 from collections.abc import Iterator, Sequence
@@ -55,7 +61,7 @@ numbers to zero.
 """
 MAX_SUBNORMAL = 2.0**-126 - 2.0**-149
 MAX_SCALES = {2: 255 * 2.0**119, 4: 145 * 2.0**118, 8: 2.0**121}
-"""By bits, the largest scale whose levels are all finite in bf16."""
+"""For each number of bits, the largest scale whose levels are all finite in bf16."""
 _CPU_ROWS = 1 << 11
 """The number of blocks in a chunk on a CPU, which should fit into its cache."""
 _GPU_ROWS = 1 << 16
@@ -63,18 +69,24 @@ _GPU_ROWS = 1 << 16
 
 
 def row_bytes(bits: int) -> int:
-    """Return the size of a block in a message."""
+    """Return the bytes of one block in a message: its codes, and two bytes for its scale."""
     return BLOCK * bits // 8 + 2
 
 
 def _mean_factors(count: int) -> tuple[float, float]:
-    """Split ``1 / count``: a power of two for each term, so that no sum overflows, and the rest."""
+    """Split ``1 / count`` into a factor for each term of a mean, and a factor for their sum.
+
+    The first is a power of two, and small enough that the sum cannot overflow.
+    """
     power = 1 << (count - 1).bit_length()
     return 1 / power, power / count
 
 
 def kernel_arguments(received: Tensor) -> dict[str, Any]:
-    """Describe stacked messages to a kernel, by the names of Triton's and in the order of C's."""
+    """Return the arguments that describe stacked messages to a kernel.
+
+    They have the names of the Triton kernels' parameters, and the order of the C functions'.
+    """
     layout = {"received": received, "senders": len(received), "stride": received.stride(0)}
     before, after = _mean_factors(len(received))
     return layout | {"before": before, "after": after}
@@ -82,7 +94,7 @@ def kernel_arguments(received: Tensor) -> dict[str, Any]:
 
 @dataclass(eq=False)
 class Codec:
-    """Encodes and decodes some runs of a flat tensor; the host never waits for a GPU.
+    """Encodes and decodes some runs of a flat tensor, without making the host wait for a GPU.
 
     A residual is fp32 of shape ``(blocks, BLOCK)``, and a message is uint8 of shape ``(rows,
     row_bytes(bits))``. Both are contiguous, and a message begins at an even address.
@@ -147,9 +159,10 @@ class Codec:
     ) -> None:
         """Write the runs of ``flat`` to ``message``, and update the residual.
 
-        The two fp64 values of ``sums`` grow by the squared norms of the rounding error and of the
-        gradient, over the finite blocks. Both are taken after the shifts, whether those are used or
-        not, so that all columns count alike. A value's error counts at most as much as the value.
+        ``sums``, if given, has two fp64 values. The squared norm of the rounding error is added to
+        the first, and that of the gradient to the second, both over the finite blocks. The norms
+        are taken with shifted columns even if the message has no column scales, so that all columns
+        count alike. A value's error counts at most as much as the value itself.
         """
         header = self._header(flat, is_needed=self.column_scales or sums is not None)
         factors = self._windows(header)
@@ -161,7 +174,10 @@ class Codec:
         self._join(header, blocks, message)
 
     def average(self, received: Tensor, residual: Tensor, message: Tensor) -> None:
-        """Encode the mean of the messages that are stacked in ``received``, with merged shifts."""
+        """Encode the mean of the messages stacked in ``received``, and update the residual.
+
+        The new message gets the shifts that ``columns.merged`` computes from the received ones.
+        """
         headers, sent = self._split(received)
         header = None if headers is None else merged(headers)
         theirs = self._windows(headers)
@@ -174,7 +190,7 @@ class Codec:
 
     @torch.no_grad()
     def decode(self, received: Tensor, flat: Tensor) -> None:
-        """Write the mean of the messages that are stacked in ``received`` to the runs."""
+        """Decode the messages stacked in ``received``, and write their mean to ``flat``."""
         headers, sent = self._split(received)
         factors = self._windows(headers)
         for chunk in self._chunks:
@@ -294,7 +310,7 @@ class Codec:
 
 
 def _divided(values: Tensor, divisor: float) -> Tensor:
-    """Divide by a tensor. Given a number, a GPU would multiply by its rounded inverse."""
+    """Divide with correct rounding. Given a plain number, a GPU would multiply by its inverse."""
     return values.div(torch.full_like(values, divisor))
 
 

@@ -1,7 +1,8 @@
 """Column scales: a power of two for each column, so that small values survive beside large ones.
 
-A column of a weight's gradient is as large as its input, and a block spans 64 columns. So each
-column is first shifted up to the size of the largest one::
+A column of a weight's gradient is proportional to the input that it belongs to, and a block spans
+64 columns, which share one scale. So each column is first multiplied by ``2^shift``, which brings
+it up to the size of the largest column::
 
     exponent = min(the 8 exponent bits of max |column| in fp32, 253)    # 253 for inf and NaN too
     top      = the largest exponent of the gradient
@@ -10,9 +11,9 @@ column is first shifted up to the size of the largest one::
 The shifts follow from the current gradient and are sent in its message. They have no state, so
 ranks cannot disagree about them. The limit of 253 keeps each shifted value finite, also in a mean.
 
-They add at most about 6 % to the bytes, because a rank sends at least 16 rows of the same columns.
-Small vectors, and matrices or shards with fewer rows, take up to twice the bytes: LoRA needs 4.65
-bits at rank 8, and 4.9 at rank 4. A stack of fewer than 16 experts counts as one matrix.
+The shifts add at most about 6 % to the bytes, because a rank sends at least 16 rows of the same
+columns. Small vectors, and matrices or shards with fewer rows, take up to twice the bytes: LoRA
+needs 4.65 bits at rank 8, and 4.9 at rank 4. A stack of fewer than 16 experts counts as one matrix.
 """
 
 from typing import Any, NamedTuple
@@ -34,7 +35,7 @@ finer levels, and a limit of one level would discard most of it.
 
 
 def has_column_scales(bits: int) -> bool:
-    """Tell whether gradients in so many bits can have column scales; 8 bits need none."""
+    """Tell whether codes of this many bits can have column scales; 8 bits need none."""
     return bits <= SHIFT_BITS
 
 
@@ -59,12 +60,13 @@ class Run(NamedTuple):
     """Values of one gradient in a flat tensor: contiguous ones, or a strip of some of its rows.
 
     Attributes:
-        start: Where they begin in the flat tensor.
-        length: Their number.
+        start: Where the values begin in the flat tensor.
+        length: The number of values in the run.
         columns: The length of the gradient's rows, at most ``size``; 0 if it has no column scales.
         origin: Where the gradient begins, and with it the first row.
         size: The gradient's number of values; its last row may be incomplete.
-        gap: The values that a strip skips between its rows, in which it has only whole blocks.
+        gap: The number of values that a strip skips between its rows; 0 for a contiguous run.
+            A strip has only whole blocks in each row.
     """
 
     start: int
@@ -75,7 +77,7 @@ class Run(NamedTuple):
     gap: int = 0
 
     def position[Offset: (int, NDArray[Any])](self, offset: Offset) -> Offset:
-        """Return where the run's value with this number lies in the flat tensor."""
+        """Return where the value at this offset in the run lies in the flat tensor."""
         if not self.gap:
             return self.start + offset
         row = offset // (self.columns - self.gap)
@@ -84,7 +86,7 @@ class Run(NamedTuple):
 
     @property
     def stop(self) -> int:
-        """The position after its last value."""
+        """The position after the run's last value."""
         return self.position(self.length - 1) + 1
 
     @property
@@ -94,16 +96,16 @@ class Run(NamedTuple):
 
     @property
     def width(self) -> int:
-        """The number of columns that it touches; value ``i`` has the shift ``i % width``."""
+        """The number of columns that the run touches; value ``i`` has the shift ``i % width``."""
         return min(self.columns - self.gap, self.length)
 
     @property
     def header_rows(self) -> int:
-        """The number of rows that its shifts fill, with ``BLOCK`` in each."""
+        """The number of rows that the run's shifts fill, with ``BLOCK`` in each."""
         return ceil_div(self.width, BLOCK)
 
     def sent_header_rows(self, bits: int, column_scales: bool) -> int:
-        """Return the number of rows that precede its blocks in a message."""
+        """Return the number of rows that precede the run's blocks in a message."""
         return self.header_rows * SHIFT_BITS // bits if column_scales else 0
 
 

@@ -5,7 +5,7 @@ Before encoding, two more launches find the exponents of the columns.
 
 from collections.abc import Sequence
 from importlib import import_module
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -28,14 +28,17 @@ class _RunEntry(NamedTuple):
     residual: int  # its first row in the residual
     header: int  # the row of a message at which its header begins
     codes: int  # the row at which its blocks begin
-    columns: int  # those of its gradient, without the gap
-    column: int  # that of its first value
+    columns: int  # the columns of its gradient, without the gap
+    column: int  # the column of its first value
     top: int  # the index of its gradient's top among the exponents
     gap: int
 
 
 class FusedCodec(Codec):
-    """Launches ``kernels.py``; other dtypes and layouts fall back to the plain operations."""
+    """A codec that launches the Triton kernels in ``kernels.py``.
+
+    For a dtype or a layout that the kernels cannot address, it falls back to the plain operations.
+    """
 
     def __post_init__(self, given: Sequence[tuple[int, ...]]) -> None:
         super().__post_init__(given)
@@ -93,7 +96,7 @@ class FusedCodec(Codec):
         holds_runs = flat.stride() == (1,) and len(flat) >= self._extent.stop
         return holds_runs and flat.dtype in ADDRESSABLE
 
-    def _launch(self, name: str, **arguments: Any) -> None:
+    def _launch(self, name: str, **arguments: object) -> None:
         self._runs.launch(name, arguments | {"shifted": int(self.column_scales), "BITS": self.bits})
 
 
@@ -112,18 +115,18 @@ class _TileTable(Table):
         self.entries.append((self._tiles, *fields))
         self._tiles += tiles
 
-    def launch(self, name: str, arguments: dict[str, Any]) -> None:
+    def launch(self, name: str, arguments: dict[str, object]) -> None:
         if self._tiles:
             table = {"table": self.on_device(), "runs": len(self.entries)}
             launch(name, self._tiles, table | arguments)
 
 
-def launch(name: str, programs: int, arguments: dict[str, Any]) -> None:
+def launch(name: str, programs: int, arguments: dict[str, object]) -> None:
     """Run a kernel on the table's device, on its current stream."""
     kernel = getattr(import_module(f"{__package__}.kernels"), name)  # it imports Triton
     with torch.cuda.device_of(arguments["table"]):  # type: ignore[no-untyped-call]
         kernel[(programs,)](**arguments, ROWS=ROWS, **OPTIONS)
 
 
-def _gradients(flat: Tensor) -> dict[str, Any]:
+def _gradients(flat: Tensor) -> dict[str, object]:
     return {"flat": flat.view(torch.int16), "kind": ADDRESSABLE.index(flat.dtype)}

@@ -25,10 +25,10 @@ class _Cycle(NamedTuple):
 
 
 class ColumnShifts:
-    """Finds the header of some runs, at least one of which must have columns."""
+    """Computes the shifts of the columns of some runs, at least one of which must have columns."""
 
     def __init__(self, runs: Sequence[Run], device: torch.device) -> None:
-        self._gradients = {run.origin: run for run in runs if run.width}  # any run of each
+        self._gradients = {run.origin: run for run in runs if run.width}  # one run of each gradient
         columns = [run.columns for run in self._gradients.values()]
         bases = dict(zip(self._gradients, accumulate(columns, initial=0), strict=False))
         rows = [
@@ -56,8 +56,8 @@ class ColumnShifts:
 class ColumnFactors:
     """Finds the factor ``2^-shift`` of each value of some runs.
 
-    Each run's factors are continued cyclically for one more block. So those of any block are a
-    window of ``BLOCK`` consecutive ones.
+    Each run's factors are repeated cyclically for the length of one more block. So the factors of
+    any block are a *window* of ``BLOCK`` consecutive values, which needs no modulo to be read.
     """
 
     def __init__(self, runs: Sequence[Run], device: torch.device) -> None:
@@ -84,7 +84,7 @@ class ColumnFactors:
         return factors.unfold(-1, BLOCK, 1)
 
     def of_blocks(self, windows: Tensor, blocks: slice) -> Tensor:
-        """Return the factors in the shape of these blocks."""
+        """Return the factor of each value in these blocks, given the result of ``windows``."""
         return windows[..., self._starts.on_device()[blocks], :].contiguous()
 
 

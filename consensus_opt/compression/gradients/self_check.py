@@ -28,7 +28,10 @@ _BITS = 2, 4, 8
 def codec_for(
     bits: int, runs: Sequence[tuple[int, ...]], device: torch.device, column_scales: bool = False
 ) -> Codec:
-    """Return the fastest codec that works on this device; only its first call waits for a GPU."""
+    """Return the fastest codec that works on this device.
+
+    The first call for a device tests the kernels, and so waits for a GPU. Later calls do not.
+    """
     kind = _fused_for(device)
     if kind is None or not has_kernels(device):
         kind = Codec

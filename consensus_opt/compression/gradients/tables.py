@@ -19,7 +19,8 @@ class Table:
     def on_device(self) -> Tensor:
         """Return the table on the device; the first call must precede the capture of a CUDA graph.
 
-        Each stream has its own copy, so that none reads one that is unwritten or has been freed.
+        Each stream gets its own copy, so that no stream reads a copy that is not yet written or has
+        been freed.
         """
         stream: object = None
         if is_capturing(self._device):  # a capture begins when all copies are written

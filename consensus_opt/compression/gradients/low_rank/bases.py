@@ -23,11 +23,11 @@ from consensus_opt.transports.tensors import start_copy_to_device
 MAX_RANK = 128
 MAX_SIDE = 1 << 19
 FACTOR_LEVELS = 63
-"""With so many levels, the inner products of vectors up to ``MAX_SIDE`` long fit into int32."""
+"""Factors are rounded to this many levels, so that inner products fit int32 up to ``MAX_SIDE``."""
 SCALE_RATE = 0.05
 """The weight of the latest step in the mean square of a row or a column."""
 SCALE_FLOOR = 0.03
-"""It is added to that mean square, which is 1 on average, so that no row is magnified unduly."""
+"""Added to each mean square, which is 1 on average, so that no row is magnified unduly."""
 SENT_SHARE = 0.86
 """The share of its projection that a worker sends; the rest stays in the residual.
 
@@ -35,7 +35,7 @@ Gradients that have waited arrive in bursts, and rounding adds noise. With whole
 square of the mean would be a tenth above the true gradient's, which slows Adam and trips limits.
 """
 DEPENDENT = 2.0**-10
-"""A vector is dropped if less of its squared length lies outside of the earlier vectors."""
+"""A vector is dropped if less than this share of its squared length is new to the basis."""
 TINY = 1e-30
 
 
@@ -59,15 +59,15 @@ def eliminate(grams: Tensor) -> Tensor:
 
 
 class Bases:
-    """What the workers share about the sides of some matrices.
+    """The bases and scales of the sides of some matrices, which are the same on all workers.
 
     Attributes:
         squares: The mean square of each row and column, relative to the others of its side.
-        scales: The power of two that is nearest to the root of that.
+        scales: For each row and column, the power of two nearest to the root of its mean square.
         vectors: Orthogonal vectors of integers, with each entry multiplied by its scale.
-        projectors: What a sender multiplies by to get the coefficients of those vectors. A vector
-            that is still zero has random signs here, so that the next one has a start. Its
-            coefficients move nothing, and so a row without any gradient stays exactly zero.
+        projectors: What a sender multiplies by to get the coefficients of ``vectors``. A vector
+            that is still zero has random signs here, from which the power method can start. Its
+            coefficients take nothing from the residual, so a row without gradient stays zero.
     """
 
     def __init__(self, sides: Sides) -> None:
@@ -95,7 +95,7 @@ class Bases:
         self._follow(factors)
 
     def _arrange(self) -> None:
-        """Collect the matrices of each rank, so that none pays for the rank of another."""
+        """Sort the matrices into sets of equal rank, so that none is padded to a higher rank."""
         sides = self._sides
         self._by_rank: dict[int, tuple[Sides, Tensor]] = {}
         for rank in set(self._ranks) - {0}:
@@ -153,7 +153,11 @@ def _rounded(sides: Sides, chunks: Tensor, levels: int) -> Tensor:
 
 
 def _combined(sides: Sides, weights: Tensor, integers: Tensor) -> Tensor:
-    """Combine the vectors of each side. The terms cancel, so the weights have two digits."""
+    """Return the linear combinations of each side's vectors with these weights.
+
+    The products must be exact, so the weights are rounded to integers. Because the terms largely
+    cancel, one integer is too coarse, and a second one holds the remainder.
+    """
     high = to_integers(weights)
     low = to_integers(weights - high.integers * high.units)
     digits = sides.spread(torch.cat([high.integers, low.integers], 1).float())

@@ -19,7 +19,8 @@ from consensus_opt.compression.gradients.tables import Table
 from consensus_opt.compression.parameters.blocks import ADDRESSABLE
 from consensus_opt.compression.parameters.factors import LEVELS
 
-# The sizes of the kernels' tiles, with Triton's options. The sweeps have them for each padded rank.
+# The sizes of the kernels' tiles, with Triton's options. A sweep goes along a band of rows or
+# columns of a matrix, and has its sizes for each padded rank.
 ROW_SWEEPS = {
     16: {"BAND": 32, "STRIDE": 64},
     32: {"BAND": 32, "STRIDE": 64},
@@ -37,7 +38,7 @@ EXPAND = {"BLOCK": 16, "ROWS": 64, "COLUMNS": 64}
 LOOK_AHEAD = {"ROWS": 16, "COLUMNS": 128}
 SHIFT = {"VALUES": 2048}
 _ALIGN = 4
-"""A thread loads so many values at once, if all rows begin at multiples of it."""
+"""A thread loads this many values at once, if all rows begin at multiples of this number."""
 
 
 class _Entry(NamedTuple):
@@ -61,7 +62,10 @@ class _Entry(NamedTuple):
 
 
 class _Grid:
-    """A table in which each program looks up its entry; an entry has ``tiles`` programs."""
+    """A launch grid, with a table in which each Triton program looks up the entry it works on.
+
+    ``tiles(entry)`` is the number of programs for an entry.
+    """
 
     def __init__[Entry: tuple[int, ...]](
         self,
@@ -82,7 +86,7 @@ class _Grid:
 
 
 class FusedBases(Bases):
-    """Launches ``basis_kernels.py``.
+    """``Bases`` that are computed by the Triton kernels in ``basis_kernels.py``.
 
     Attributes:
         integers: The vectors without their scales, in fp16.
@@ -134,21 +138,24 @@ class FusedBases(Bases):
 
 
 class FusedProducts(Products):
-    """Launches ``kernels.py``, for one worker, ``FusedBases`` and the dtypes in ``ADDRESSABLE``."""
+    """``Products`` that are computed by the Triton kernels in ``kernels.py``.
+
+    They need a single worker in the process, ``FusedBases``, and a dtype in ``ADDRESSABLE``.
+    """
 
     def __init__(self, matrices: Sequence[Matrix]) -> None:
         super().__init__(matrices)
         entries, device = list(map(_Entry.of, matrices)), matrices[0].residual.device
-        self._most = max(each.rank for each in entries)
+        self._most = max(entry.rank for entry in entries)
         rank = _padded_rank(self._most)
-        align = _alignment(number for each in entries for number in (each.start, each.width))
+        align = _alignment(number for entry in entries for number in (entry.start, entry.width))
 
         def sweeps(size: Callable[[_Entry], int], tile: dict[str, int]) -> _Grid:
             def bands(entry: _Entry) -> int:
                 return ceil_div(size(entry), tile["BAND"])
 
             longest_first = sorted(
-                entries, key=lambda each: size(each) / (each.height * each.width)
+                entries, key=lambda entry: size(entry) / (entry.height * entry.width)
             )
             return _Grid(longest_first, bands, device, ALIGN=align, RANK=rank, **tile)
 
@@ -158,8 +165,8 @@ class FusedProducts(Products):
 
             return _Grid(entries, of_matrix, device, ALIGN=align, **tile)
 
-        self._rows = sweeps(lambda each: each.height, ROW_SWEEPS[rank])
-        self._columns = sweeps(lambda each: each.width, COLUMN_SWEEPS[rank])
+        self._rows = sweeps(lambda entry: entry.height, ROW_SWEEPS[rank])
+        self._columns = sweeps(lambda entry: entry.width, COLUMN_SWEEPS[rank])
         self._places = _Grid(entries, _tiles_of_places, device, **VECTORS)
         self._expanded, self._followed = tiles(EXPAND), tiles(LOOK_AHEAD)
 
@@ -235,7 +242,7 @@ def launch(name: str, programs: int, first: Tensor, *others: Any, **keywords: An
 def kernel_named(name: str) -> Any:
     """Return a kernel of either module; the first call imports Triton."""
     modules = (import_module(f"{__package__}.{each}") for each in ("kernels", "basis_kernels"))
-    return next(getattr(each, name) for each in modules if hasattr(each, name))
+    return next(getattr(module, name) for module in modules if hasattr(module, name))
 
 
 def _kind(values: Tensor) -> int:

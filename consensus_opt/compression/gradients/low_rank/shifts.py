@@ -8,7 +8,7 @@ from torch import Tensor
 
 
 class Shifts:
-    """Does that in plain torch, for weights of one dtype on this device."""
+    """Subtracts and restores in plain torch, for weights of one dtype on this device."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
@@ -20,14 +20,14 @@ class Shifts:
 
         Return a flat copy of all the weights as they were.
         """
-        sizes = [each.numel() for each in weights]
+        sizes = [weight.numel() for weight in weights]
         flat = weights[0].new_empty(sum(sizes), device=self._device)
         parts = flat.split_with_sizes(sizes)
-        copies = [part.view(each.shape) for part, each in zip(parts, weights, strict=True)]
+        copies = [part.view(weight.shape) for part, weight in zip(parts, weights, strict=True)]
         torch._foreach_copy_(copies, list(weights))
         moved = [
-            (each, copy, offset.view(each.shape))
-            for each, copy, offset in zip(weights, copies, offsets, strict=True)
+            (weight, copy, offset.view(weight.shape))
+            for weight, copy, offset in zip(weights, copies, offsets, strict=True)
             if offset is not None
         ]
         if moved:

@@ -1,7 +1,8 @@
 """Lays the rows and the columns of many matrices along one axis, so that one operation serves all.
 
-A matrix has two *sides*, its rows and its columns. Each side is padded to whole *chunks*. A tensor
-of the shape ``(rank, length)`` then holds ``rank`` vectors for each side of each matrix.
+A matrix has two *sides*, its rows and its columns. Each row and each column gets one *place*, which
+is an index on the axis. Each side is padded to whole *chunks* of ``CHUNK`` places. A tensor of the
+shape ``(rank, length)`` then holds ``rank`` vectors for each side of each matrix.
 """
 
 from collections.abc import Sequence
@@ -17,7 +18,7 @@ CHUNK = 32
 
 
 def padded(size: int) -> int:
-    """Return the places that a side of this size takes on the axis."""
+    """Return the number of places that a side of this size takes, with its padding."""
     return -(-size // CHUNK) * CHUNK
 
 
@@ -60,18 +61,24 @@ class Sides:
         return (vectors + np.arange(first, end)).ravel()
 
     def sum(self, of_chunks: Tensor) -> Tensor:
-        """Add a tensor's first axis, that of chunks, over each side. Only integers add exactly."""
+        """Sum a tensor with a row for each chunk to one with a row for each side.
+
+        The order of the terms is not fixed, so only sums of integers are the same on all ranks.
+        """
         sums = of_chunks.new_zeros(self.count, *of_chunks.shape[1:])
         return sums.index_add_(0, self.of_chunk, of_chunks)
 
     def largest(self, of_chunks: Tensor) -> Tensor:
-        """Return for each chunk the largest value of its side, in ``(chunks, k)`` magnitudes."""
+        """Replace each chunk's row by the maximum over the chunks of its side.
+
+        ``of_chunks`` has the shape ``(chunks, k)``, and no negative values.
+        """
         sides = self.of_chunk[:, None].expand_as(of_chunks)
         largest = of_chunks.new_zeros(self.count, of_chunks.shape[1])
         return self.spread(largest.scatter_reduce_(0, sides, of_chunks, "amax"))
 
     def spread(self, of_sides: Tensor) -> Tensor:
-        """Repeat a tensor's first axis, that of sides, for each chunk."""
+        """Expand a tensor with a row for each side to one with a row for each chunk."""
         return of_sides.index_select(0, self.of_chunk)
 
 
