@@ -174,7 +174,7 @@ class BackendTransport(PointToPoint):
         return not tensor.is_cpu
 
     def _posts_from_host(self, tensor: Tensor) -> bool:
-        """Tell the same of a point-to-point message."""
+        """Tell whether a point-to-point message has to be staged in host memory."""
         return self._needs_host(tensor)
 
     def __repr__(self) -> str:

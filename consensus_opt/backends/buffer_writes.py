@@ -9,7 +9,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 _FIRST_COMPARISONS = 4
-"""Contents are compared in so many passes after a broadcast, and then at the interval."""
+"""Checksums are compared in this many passes after a broadcast, and then at the interval."""
 _COMPARISON_INTERVAL = 32
 
 
@@ -60,7 +60,7 @@ class BufferWrites:
 def _readable(ddp: DDP) -> list[Tensor]:
     """Return the buffers except for the statistics of norm layers in training mode.
 
-    Such a layer only writes them, and those of rank 0 do not depend on those of the other ranks.
+    Such a layer only writes its statistics, and rank 0's do not depend on the other ranks'.
     """
     layers = (m for m in ddp.module.modules() if isinstance(m, _NormBase) and m.training)
     unread = {id(layer._buffers.get(name)) for layer in layers for name in _STATISTICS}

@@ -4,18 +4,22 @@ from collections.abc import Iterable
 
 
 class Claims[Value]:
-    """For a model with several optimizers: whose parameters need averaging across workers.
+    """Records which optimizers of a shared model need gradients averaged across workers.
 
-    The newest claim averages all gradients of the model, for as long as any parameter has one. A
-    new optimizer takes over the claims on its parameters, so a discarded one keeps none, whether or
-    not it has been garbage-collected.
+    Such an optimizer *claims* its parameters. The newest claim decides how all gradients of the
+    model are averaged, for as long as any parameter is claimed. A new optimizer takes over the
+    claims on its parameters, so a discarded optimizer keeps none, whether or not it has been
+    garbage-collected.
     """
 
     def __init__(self) -> None:
         self._by_parameter: dict[int, Value] = {}
 
     def update(self, parameters: Iterable[int], value: Value | None) -> Value | None:
-        """Claim the parameters with these ids, or with None release them; return the newest."""
+        """Claim the parameters with these ids for ``value``, or release them if it is None.
+
+        Return the value of the newest claim that remains, or None.
+        """
         for key in parameters:
             self._by_parameter.pop(key, None)
             if value is not None:

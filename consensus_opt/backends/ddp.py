@@ -1,11 +1,11 @@
 """Routes the gradients of DistributedDataParallel within one worker, so that workers can differ.
 
 DDP is found anywhere in the model: under ``torch.compile`` or PEFT, several times in a container,
-or applied by ``replicate()``. ``ddp_watch.py`` finds one that is not in the model.
+or applied by ``replicate()``. The module for which ``replicate()`` has made a DDP is called its
+*owner*; any other DDP has the owner None. ``ddp_watch.py`` finds a DDP that is not in the model.
 """
 
 import sys
-from typing import Any
 from warnings import warn
 
 import torch.distributed as dist
@@ -21,9 +21,15 @@ from consensus_opt.transports.hierarchical import HierarchicalTransport
 
 
 class WorkersOfDDP(HierarchicalTransport):
-    """Workers whose ranks are to average their gradients through DDP, over ``group``."""
+    """Workers whose ranks are to average their gradients through DDP, over ``group``.
 
-    def __init__(self, group: Any, counterparts: Any, timeout: float | None) -> None:
+    ``group`` has the ranks of this worker, and ``counterparts`` the rank with the same index in
+    each worker.
+    """
+
+    def __init__(
+        self, group: dist.ProcessGroup, counterparts: dist.ProcessGroup, timeout: float | None
+    ) -> None:
         super().__init__(TorchTransport(group, timeout), TorchTransport(counterparts, timeout))
         self.group = group
 
@@ -56,7 +62,7 @@ def between_workers(size: ReplicaSize, timeout: float | None) -> HierarchicalTra
     """Make the groups in which DDP can average gradients only inside each worker; collective.
 
     Returns:
-        The transport between workers of ``size`` ranks; None where each rank is one.
+        The transport between workers of ``size`` ranks; None where each rank is a worker by itself.
     """
     if size == "node":
         by_node = divide(TorchTransport(None, timeout), size, local_rank())
@@ -67,7 +73,7 @@ def between_workers(size: ReplicaSize, timeout: float | None) -> HierarchicalTra
     return None
 
 
-def route_to_worker(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> None:
+def route_to_worker(ddp: DDP, owner: nn.Module | None, group: dist.ProcessGroup | None) -> None:
     """Let a DDP average gradients over this worker's ``group``, which is None for one rank."""
     if group is not None:
         route_within(ddp, owner, group)
@@ -95,11 +101,12 @@ def averages_over_all(model: nn.Module) -> bool:
     return bool(sizes) and dist.get_world_size() in sizes
 
 
-def find(model: nn.Module | None) -> dict[DDP, Any]:
+def find(model: nn.Module | None) -> dict[DDP, nn.Module | None]:
     """Return each DDP in a model, with the module that ``replicate()`` made it for, or None."""
     composable = sys.modules.get("torch.distributed._composable.replicate")
-    found: dict[DDP, Any] = {}
-    for module in () if model is None else model.modules():
+    found: dict[DDP, nn.Module | None] = {}
+    modules = () if model is None else model.modules()
+    for module in modules:
         if isinstance(module, DDP):
             found[module] = None
         elif composable is not None and isinstance(module, composable.DDP):
@@ -111,8 +118,8 @@ def find(model: nn.Module | None) -> dict[DDP, Any]:
     return found
 
 
-def _mark_ignored(found: dict[DDP, Any]) -> None:
-    """Mark the layers that ``replicate()`` ignores as DDP marks rank-local tensors."""
+def _mark_ignored(found: dict[DDP, nn.Module | None]) -> None:
+    """Mark the tensors of the layers that ``replicate()`` ignores, as DDP marks ignored ones."""
     held = {id(p) for ddp in found for p in ddp.parameters()}
     owners = (owner for ddp, owner in found.items() if owner is not None and not is_routed(ddp))
     for layer in (module for owner in owners for module in owner.modules()):
@@ -135,7 +142,7 @@ def refuse_subgroup(ddp: DDP, group: dist.ProcessGroup | None) -> None:
         )
 
 
-def route_within(ddp: DDP, owner: Any, group: dist.ProcessGroup | None) -> None:
+def route_within(ddp: DDP, owner: nn.Module | None, group: dist.ProcessGroup | None) -> None:
     """Let one DDP average gradients in this group only, or not at all."""
     hook = None if has_scripts_hook(ddp) else hook_of(ddp)
     if hook is None or hook.worker_ranks not in (None, ranks_of_worker(group)):

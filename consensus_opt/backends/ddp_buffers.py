@@ -1,8 +1,9 @@
 """Makes DistributedDataParallel broadcast its buffers only in the passes that need the result.
 
-Wherever DDP would broadcast, each rank starts to tell all others whether it needs that.
+Wherever DDP would broadcast, each rank starts an all-gather that says whether it needs the
+broadcast. It does if it is evaluating, or if ``BufferWrites`` has found a write that matters.
 
-- If any rank needed the previous broadcast, all make this one at once.
+- If any rank needed the previous broadcast, all ranks make this one without waiting for answers.
 - Otherwise a rank that needs it waits for the answers, and they broadcast if all need it.
 - A rank that does not need it goes on, and reads the answers in its next pass.
 
@@ -69,9 +70,11 @@ def _synchronize(original: Callable[..., None], ddp: DDP, *args: Any, **kwargs: 
 
 
 def _keeps_every_broadcast(ddp: DDP) -> bool:
-    """Tell whether this pass is left to torch.
+    """Tell whether this pass must broadcast as plain DDP does.
 
-    In ``join()`` rank 0 may have stopped, and a graph's replays could not ask the other ranks.
+    That holds in ``join()``, where rank 0 may have stopped, and during the capture of a CUDA graph,
+    whose replays could not ask the other ranks. It also holds for a DDP with a buffer hook, with a
+    single rank, or over only a part of the job.
     """
     if not 1 < ddp.process_group.size() == dist.get_world_size():
         return True
@@ -123,7 +126,10 @@ class _Broadcasts:
         self._previous: _Needs | None = None
 
     def is_due(self, ddp: DDP) -> bool:
-        """Tell whether to broadcast now; collective, but it waits only if this rank needs that."""
+        """Tell whether to broadcast now; collective.
+
+        Only a rank that needs the broadcast waits for the other ranks' answers about this pass.
+        """
         is_needed = not ddp.module.training or self.writes.are_found(ddp)
         previous = self._previous
         present = self.channel.start(is_needed)

@@ -11,8 +11,11 @@ from weakref import WeakKeyDictionary, ref
 
 import torch
 import torch.distributed as dist
+from torch import Tensor, nn
+from torch._C._distributed_c10d import GradBucket
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from consensus_opt.advice import advice
@@ -20,7 +23,7 @@ from consensus_opt.backends import process_groups
 from consensus_opt.backends.claims import Claims
 from consensus_opt.backends.gradients.autograd import is_in_backward
 
-type Average = Callable[[Any], Any]
+type Average = Callable[[GradBucket], Future[Tensor]]
 """Starts to average a bucket, and returns its future."""
 
 HOOKS: WeakKeyDictionary[Any, DDPHook] = WeakKeyDictionary()
@@ -32,7 +35,7 @@ JOIN_ADVICE = (
 )
 
 
-def find_hook(ddp: Any) -> DDPHook | None:
+def find_hook(ddp: object) -> DDPHook | None:
     """Return our hook of a DDP, if it has one."""
     return HOOKS.get(getattr(ddp, "reducer", ddp))
 
@@ -48,14 +51,19 @@ def hook_of(ddp: DDP) -> DDPHook:
 
 
 class DDPHook:
-    """Averages over all ranks of its DDP as torch does, until it gets another setting.
+    """The communication hook of one DDP, which has three settings.
+
+    At first it averages over all ranks of the DDP, as torch does. :meth:`within_worker` limits that
+    to the ranks of one worker, for local steps. :meth:`across_workers` hands the buckets to another
+    function, which compresses them.
 
     Attributes:
-        ddp: A weak reference to that DDP.
-        worker_ranks: The ranks that ``within_worker`` has given it, or None.
-        scripts_settings: The values that the script gave to those attributes of the DDP which the
-            present setting has changed.
-        spare_steps: In DDP's ``join()``, the steps that other ranks can take without a round.
+        ddp: A weak reference to the DDP.
+        worker_ranks: The ranks of the worker that ``within_worker`` has set, or None.
+        scripts_settings: The original values of the DDP's attributes that the present setting has
+            changed.
+        spare_steps: Inside DDP's ``join()``, how many steps the other ranks can still take before
+            their next round, in which they would wait for this rank.
     """
 
     def __init__(self, ddp: DDP) -> None:
@@ -63,7 +71,7 @@ class DDPHook:
         HOOKS[ddp.reducer] = self
         self.ddp: Any = ref(ddp)
         self.worker_ranks: list[int] | None = None
-        self.scripts_settings: dict[str, Any] = {}
+        self.scripts_settings: dict[str, object] = {}
         self.spare_steps = 0
         self._has_run = False  # whether a bucket has arrived since the last setting
         self._claims = Claims[tuple[Average, int]]()
@@ -80,7 +88,9 @@ class DDPHook:
         self.worker_ranks = None
         self._apply()
 
-    def within_worker(self, group: dist.ProcessGroup | None, owner: Any = None) -> None:
+    def within_worker(
+        self, group: dist.ProcessGroup | None, owner: nn.Module | None = None
+    ) -> None:
         """Average only over this worker's ``group``, which is None for a single rank."""
         self._worker_group = group
         self.worker_ranks = ranks_of_worker(group)
@@ -89,9 +99,10 @@ class DDPHook:
         self._apply()
 
     def across_workers(self, parameters: Iterable[int], average: Average, ranks: int) -> None:
-        """Let ``average``, which spans so many ranks, take all buckets.
+        """Hand all buckets to ``average``, which averages over ``ranks`` ranks.
 
-        That lasts until these parameters are released, and overrides the other two settings.
+        This overrides the other two settings, until :meth:`release` is called for these
+        ``parameters``, which are given by their ``id``.
         """
         self._across = self._claims.update(parameters, (average, ranks))
         self._apply()
@@ -137,7 +148,7 @@ class DDPHook:
         return ddp is not None and bool(ddp._join_config.enable)
 
     def _apply(self) -> None:
-        """Let the other messages of the DDP go to the same ranks as its gradients."""
+        """Apply the present setting, so that all messages of the DDP go where its gradients go."""
         ddp = self.ddp()
         self._restore(ddp)
         self._has_run = False
@@ -163,7 +174,7 @@ class DDPHook:
             self._owner().set_requires_gradient_sync(True)
         self.scripts_settings = {}
 
-    def _route_within(self, ddp: DDP) -> Any:
+    def _route_within(self, ddp: DDP) -> dist.ProcessGroup:
         """Turn off what would cross to other workers, and return the group for the reducer.
 
         ``ddp.process_group`` stays: a DDP with another one than the default cannot be copied.
@@ -188,7 +199,7 @@ class DDPHook:
 
     # ------------------------------------------------------------------ a bucket
 
-    def average(self, bucket: Any) -> Any:
+    def average(self, bucket: GradBucket) -> Future[Tensor]:
         self._has_run = True
         if self._across is not None:
             return self._across[0](bucket)
@@ -196,11 +207,11 @@ class DDPHook:
             return self._average_in_worker(bucket)
         return self.all_reduce(bucket)
 
-    def all_reduce(self, bucket: Any) -> Any:
+    def all_reduce(self, bucket: GradBucket) -> Future[Tensor]:
         """Start to average a bucket over all ranks of the DDP."""
         return allreduce_hook(self._reducers_group, bucket)
 
-    def _average_in_worker(self, bucket: Any) -> Any:
+    def _average_in_worker(self, bucket: GradBucket) -> Future[Tensor]:
         is_out_of_data = self.is_in_join and not is_in_backward()
         if is_out_of_data and self.has_other_workers and bucket.index() == 0:
             self.spare_steps -= 1
@@ -213,8 +224,8 @@ class DDPHook:
         return allreduce_hook(self._worker_group, bucket)
 
 
-def run(hook: DDPHook, bucket: Any) -> Any:
-    """The function that the reducer calls."""
+def run(hook: DDPHook, bucket: GradBucket) -> Future[Tensor]:
+    """Pass a bucket on to the hook; this is the function that the reducer calls."""
     return hook.average(bucket)
 
 

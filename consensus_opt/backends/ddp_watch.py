@@ -1,11 +1,13 @@
 """Finds the DistributedDataParallel of an optimizer's parameters, if ``model=`` does not have it.
 
 Most scripts make the optimizer before DDP, and some pass ``ddp.module`` or no model. A parameter
-does not know its DDP, so there are two ways to it. The garbage collector lists those that exist.
-Until the first step, torch's hook for the registration of submodules announces new ones. A global
-forward hook would find both, but ``torch.compile`` warns of such a hook, and traces it.
+does not know its DDP, so two means are used to find it. The garbage collector lists the DDPs that
+exist. Until the first step, torch's hook for the registration of submodules announces new DDPs. A
+global forward hook would find both kinds, but ``torch.compile`` warns of such a hook, and traces
+it.
 
-Such a DDP is reported in its first forward pass, so the script has time to configure it.
+A DDP that is found this way is reported in its first forward pass, so that the script has time to
+configure it.
 
 Under ``quantized_gradients()`` the search never ends, because scripts make a new DDP to unfreeze
 layers. Such a DDP is reported in the step that follows its first forward pass.
@@ -14,20 +16,23 @@ layers. Such a DDP is reported in the step that follows its first forward pass.
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any
 from weakref import WeakKeyDictionary, finalize, ref
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.utils.hooks import RemovableHandle
 
 from consensus_opt.backends import ddp, process_groups
 from consensus_opt.patching import WeakHook, instances
 
 _LISTENERS: list[WeakHook] = []
 _GLOBAL_HOOK = ExitStack()
-"""All listeners share it: a finalizer that removed one of several could break torch's loop."""
+"""Holds the one registration hook that all listeners share.
+
+With a hook for each listener, a finalizer could remove one while torch is looping over them.
+"""
 
 
 @contextmanager
@@ -66,26 +71,31 @@ class DDPWatch:
         self.found: WeakKeyDictionary[DDP, ref[nn.Module] | None] = WeakKeyDictionary()
         self._numbers: dict[tuple[int, ...], int] = {}  # of each DDP, by its parameters' ids
         self._rebuilt: list[ref[nn.Module]] = []
-        self._pending: WeakKeyDictionary[nn.Module, Any] = WeakKeyDictionary()  # with their hooks
+        # The modules whose first forward pass is awaited, each with the handle of its hook.
+        self._pending: WeakKeyDictionary[nn.Module, RemovableHandle] = WeakKeyDictionary()
         self._hooks = ExitStack()
         finalize(self, self._hooks.close)
 
-    def search(self, on_found: Callable[[DDP, Any], None], never_ends: bool) -> None:
-        """Begin the search anew. ``on_found`` gets each DDP and its owner, also the known ones."""
+    def search(self, on_found: Callable[[DDP, nn.Module | None], None], never_ends: bool) -> None:
+        """Begin the search anew, and call ``on_found`` with each DDP and its owner.
+
+        DDPs that are already known are reported again. The search ends with the first step, unless
+        ``never_ends`` is set.
+        """
         self._hooks.close()
         self._pending.clear()
         self._on_found = on_found
         self._never_ends = never_ends
         self._has_stepped = False
         self.on_construction = None
-        for each, owner in self._known().items():
-            self._report(each, owner)
+        for wrapper, owner in self._known().items():
+            self._report(wrapper, owner)
         if not self._are_all_inside(self.found):
             self._hooks.enter_context(_reporting_to(WeakHook(self._on_registration)))
             for module in _all_wrappers():
                 self._expect(module, module, module.register_forward_pre_hook)
 
-    def given(self) -> dict[DDP, Any]:
+    def given(self) -> dict[DDP, nn.Module | None]:
         """Return the DDPs in the optimizer's first model, with their owners."""
         return ddp.find(self._models[0]) if self._models else {}
 
@@ -107,7 +117,7 @@ class DDPWatch:
         """Return the DDPs that the search has met, also those that have yet to run."""
         return [each for each in (*self.found, *self._pending) if isinstance(each, DDP)]
 
-    def _known(self) -> dict[DDP, Any]:
+    def _known(self) -> dict[DDP, nn.Module | None]:
         known = {each: None if owner is None else owner() for each, owner in self.found.items()}
         return known | self.given()
 
@@ -131,7 +141,10 @@ class DDPWatch:
         return [p for p in self.held() if id(p) not in inside]
 
     def number(self, found: DDP) -> int:
-        """Count the DDPs. One that wraps a model anew keeps its number, and so its residuals."""
+        """Return the number of a DDP, counting from 0 in the order of the first calls.
+
+        A new DDP around the same parameters gets the same number, and so keeps the residuals.
+        """
         return self._numbers.setdefault(tuple(map(id, found.parameters())), len(self._numbers))
 
     def _on_registration(self, module: DDP, child: nn.Module) -> None:
@@ -146,14 +159,16 @@ class DDPWatch:
             held: list[Tensor] = [p for name, p in child.named_parameters() if name not in ignored]
             self.on_construction(module.process_group.size(), held)
 
-    def _expect(self, module: nn.Module, inside: nn.Module, register: Callable[..., Any]) -> None:
-        """Hook a module with a DDP, if ``inside`` has parameters of this optimizer."""
+    def _expect(
+        self, module: nn.Module, inside: nn.Module, register: Callable[..., RemovableHandle]
+    ) -> None:
+        """Watch for the next forward pass of ``module``, if ``inside`` has our parameters."""
         if module not in self._pending and trained_ids(inside.parameters()) & self._own():
             hook = register(WeakHook(self._on_forward), prepend=True)
             self._pending[module] = self._hooks.enter_context(hook)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _on_forward(self, module: nn.Module, *_: Any) -> None:
+    def _on_forward(self, module: nn.Module, *_: object) -> None:
         if not self._has_stepped:
             self._pending.pop(module).remove()
             self.add(module)
@@ -164,11 +179,11 @@ class DDPWatch:
     def add(self, model: nn.Module) -> None:
         """Report the new DDPs in a model that hold parameters of the optimizer."""
         own = self._own()
-        for each, owner in ddp.find(model).items():
-            if each not in self.found and trained_ids(each.parameters()) & own:
-                self._report(each, owner)
+        for wrapper, owner in ddp.find(model).items():
+            if wrapper not in self.found and trained_ids(wrapper.parameters()) & own:
+                self._report(wrapper, owner)
 
-    def _report(self, found: DDP, owner: Any) -> None:
+    def _report(self, found: DDP, owner: nn.Module | None) -> None:
         self.found[found] = None if owner is None else ref(owner)
         self._on_found(found, owner)
 
@@ -199,10 +214,10 @@ def _all_wrappers() -> list[nn.Module]:
     return [*filter(_is_usable, instances(DDP)), *_replicated()]
 
 
-def _is_usable(each: DDP) -> bool:
+def _is_usable(wrapper: DDP) -> bool:
     """Tell whether a DDP is complete, is not part of ``replicate()``, and has a live group."""
-    is_own = hasattr(each, "reducer") and not isinstance(each.module, nn.ParameterList)
-    return is_own and process_groups.is_open(each.process_group)
+    is_own = hasattr(wrapper, "reducer") and not isinstance(wrapper.module, nn.ParameterList)
+    return is_own and process_groups.is_open(wrapper.process_group)
 
 
 def _replicated() -> list[nn.Module]:

@@ -28,14 +28,17 @@ class Operation(NamedTuple):
 
 
 LEDGERS: WeakValueDictionary[str, Ledger] = WeakValueDictionary()
-"""Those of the living transports, by their groups."""
+"""The ledgers of the transports that still exist, by the names of their groups."""
 AWAITED: dict[int, Operation | None] = {}
 """What each thread is waiting for, by its identifier."""
 _GROUPS = Counter[str]()
 
 
 class Ledger:
-    """Counts what one transport has begun. Its ranks create their transports in the same order."""
+    """Counts the operations that one transport has begun.
+
+    All ranks must create their transports in the same order, so that the names of the groups agree.
+    """
 
     def __init__(self, job_ranks: Sequence[int]) -> None:
         self.begun = Counter[str]()

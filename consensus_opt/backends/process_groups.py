@@ -35,20 +35,21 @@ _ALONE = count()
 """Numbers the groups of a single rank."""
 
 
-def job_timeout(*groups: Any) -> float:
+def job_timeout(*groups: dist.ProcessGroup | None) -> float:
     """Return the longest timeout of the default process group and of these, in seconds."""
-    options = (each for group in (dist.group.WORLD, *groups) if group for each in _options(group))
-    return max((each._timeout.total_seconds() for each in options), default=TIMEOUT)
+    all_groups = (dist.group.WORLD, *groups)
+    found = (options for group in all_groups if group for options in _options(group))
+    return max((options._timeout.total_seconds() for options in found), default=TIMEOUT)
 
 
-def _options(group: Any) -> list[Any]:
+def _options(group: dist.ProcessGroup) -> list[Any]:
     """Return the options of a group's backends, which ``TORCH_DISTRIBUTED_DEBUG`` may wrap."""
     backends = (group._get_backend(device) for device in group._device_types)
     found = (getattr(getattr(each, "wrapped_pg", each), "options", None) for each in backends)
     return [options for options in found if options is not None]
 
 
-def _nccl_options(group: Any, timeout: float) -> Any:
+def _nccl_options(group: dist.ProcessGroup, timeout: float) -> Any:
     """Copy a group's stream priority and NCCL configuration; None if it does not use NCCL."""
     for theirs in _options(group):
         if hasattr(theirs, "is_high_priority_stream") and hasattr(theirs, "config"):
@@ -116,12 +117,14 @@ def _naming_departures(ranks: Sequence[int]) -> Iterator[None]:
         raise
 
 
-def is_own(group: Any) -> bool:
+def is_own(group: dist.ProcessGroup) -> bool:
     """Tell whether :func:`make` has created a group; torch's own names have no slash."""
     return "/" in group.group_name
 
 
-def of_replica(size: int, timeout: float | None = None) -> tuple[Any, Any]:
+def of_replica(
+    size: int, timeout: float | None = None
+) -> tuple[dist.ProcessGroup, dist.ProcessGroup]:
     """Return :func:`of_worker` for workers of ``size`` consecutive ranks; collective."""
     if (local_size() or 1) % size == 0 and (dist.get_rank() - local_rank()) % size:
         warn(
@@ -133,7 +136,9 @@ def of_replica(size: int, timeout: float | None = None) -> tuple[Any, Any]:
     return of_worker([range(r, r + size) for r in range(0, dist.get_world_size(), size)], timeout)
 
 
-def of_worker(workers: Sequence[Sequence[int]], timeout: float | None) -> tuple[Any, Any]:
+def of_worker(
+    workers: Sequence[Sequence[int]], timeout: float | None
+) -> tuple[dist.ProcessGroup, dist.ProcessGroup]:
     """Create the groups of this rank's worker, and of its counterparts in all workers."""
     own = next(ranks for ranks in workers if dist.get_rank() in ranks)
     counterparts = [ranks[own.index(dist.get_rank())] for ranks in workers]
@@ -185,17 +190,17 @@ def detached(place: Place, timeout: float, host: str | None) -> Any:
     return group
 
 
-def add_nccl(group: Any, place: Place, timeout: float, device: torch.device) -> None:
+def add_nccl(group: dist.ProcessGroup, place: Place, timeout: float, device: torch.device) -> None:
     """Let a group of :func:`detached` send tensors of this GPU."""
     _DETACHED[group] = nccl(group, place, timeout, device)
 
 
-def is_open(group: Any) -> bool:
+def is_open(group: dist.ProcessGroup) -> bool:
     """Tell whether a group can be used: ``destroy_process_group()`` closes those of torch."""
     return group in _DETACHED or group in _TORCH._world.pg_map
 
 
-def release(group: Any, pid: int) -> None:
+def release(group: dist.ProcessGroup, pid: int) -> None:
     """Close an unused group that process ``pid`` created, unless torch has closed it."""
     if os.getpid() == pid and is_open(group):
         abort(group)

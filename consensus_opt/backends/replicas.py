@@ -29,10 +29,10 @@ class ReplicaTransport(HierarchicalTransport):
     """A hierarchical transport with the means to average gradients inside a worker, without DDP.
 
     Attributes:
-        gradients: A transport of their own, because a background round may be using ``inside``.
-        requests: Over the same ranks; on it they negotiate which gradients to average.
+        gradients: Carries the gradients, because a background round may be using ``inside``.
+        requests: Connects the same ranks, which negotiate on it which gradients to average.
         coordinator: Runs that negotiation, in which each optimizer takes one of the ``keys``.
-        world: Over all ranks of the job, if this transport was split from it.
+        world: The transport over all ranks of the job, if this transport was split from it.
     """
 
     world: BackendTransport | None = None

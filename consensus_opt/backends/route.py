@@ -16,11 +16,13 @@ lazy from consensus_opt.backends.ddp_watch import DDPWatch
 class Route:
     """Averages gradients inside a worker, or across workers through an ``Exchange``.
 
-    An exchange of 32 bits makes the latter an exact all-reduce over all ranks. Each setting undoes
-    the one before it. Setting a route sends no message, because one rank may load a checkpoint
-    before the others do; :meth:`settle` is the collective part.
+    These are the route's two *settings*, and each undoes the other. With an exchange of 32 bits,
+    averaging across workers is an exact all-reduce over all ranks. Changing the setting sends no
+    message, because one rank may load a checkpoint before the others do; :meth:`settle` is the
+    collective part.
 
-    This class itself serves workers that have nothing to set: stacked and elastic ones.
+    This base class does nothing. It serves simulated (stacked) workers and elastic jobs, which have
+    nothing to set.
 
     Attributes:
         transport: Reaches the other workers.
@@ -44,10 +46,10 @@ class Route:
         """From now on, let this exchange average the gradients before the script sees them."""
 
     def check_within_worker(self) -> None:
-        """Raise if a running job cannot change to that setting; it changes nothing."""
+        """Raise if a running job cannot change to :meth:`within_worker`; change nothing."""
 
     def check_across_workers(self) -> None:
-        """Raise if a running job cannot change to that setting; it changes nothing."""
+        """Raise if a running job cannot change to :meth:`across_workers`; change nothing."""
 
     def layout(self) -> dict[str, object]:
         """Describe what has to be equal in all workers before they can share an exchange."""
@@ -68,14 +70,14 @@ class Route:
 
     def gradients(self, parameters: Iterable[Tensor]) -> list[Tensor]:
         """Return the values from which this rank would compute the update of these parameters."""
-        found = (local(grad) for each in parameters if (grad := each.grad) is not None)
-        return [each._values() if each.is_sparse else each for each in found]
+        found = (local(grad) for p in parameters if (grad := p.grad) is not None)
+        return [gradient._values() if gradient.is_sparse else gradient for gradient in found]
 
     def mark_rank_local(self) -> None:
         """Tell the inventory which parameters this route leaves to each rank."""
 
     def before_step(self) -> None:
-        """Do what precedes ``step()``."""
+        """Prepare the route at the beginning of the optimizer's ``step()``."""
 
     def before_update(self) -> None:
         """Average across workers the gradients that no backward pass has completed."""

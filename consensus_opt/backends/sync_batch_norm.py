@@ -29,21 +29,27 @@ from consensus_opt.patching import patched, wrap
 from consensus_opt.transports.tensors import is_capturing
 
 MIN_NODE_BATCH = 16
-"""The samples that a node needs; docs/results.md shows what fewer cost."""
+"""The least samples in a node's batch for statistics per node; docs/results.md has the reason."""
 MAX_SHARE = 0.1
 """The share of a step that the layers may spend on the link between the nodes."""
 PASSES = 4
-"""The ranks decide at the end of so many backward passes."""
+"""The number of backward passes after which the ranks decide."""
 _PROBES = 4
 
 
 @dataclass
 class _Layer:
-    """The calls of a layer until the decision, and after it the group of its node, if any."""
+    """What is known of one SyncBatchNorm layer.
+
+    Attributes:
+        calls: The number of its calls in training, which the decision uses.
+        samples: The number of samples in those calls.
+        group: The process group of this node, once the layer takes its statistics from there.
+    """
 
     calls: int = 0
     samples: int = 0
-    group: Any = None
+    group: dist.ProcessGroup | None = None
 
 
 class _Report(NamedTuple):
@@ -68,7 +74,7 @@ _OF_DDP: WeakKeyDictionary[DDP, SyncedLayers] = WeakKeyDictionary()
 
 
 def synced_layers(ddp: DDP) -> SyncedLayers:
-    """Return those of a DDP; they keep their decision when the job changes its method."""
+    """Return the ``SyncedLayers`` of a DDP, which keep their decision across changes of method."""
     if ddp not in _OF_DDP:
         _OF_DDP[ddp] = SyncedLayers(ddp)
     return _OF_DDP[ddp]
@@ -78,8 +84,8 @@ class SyncedLayers:
     """The SyncBatchNorm layers of one DDP, except those with a process group of the script's."""
 
     def __init__(self, ddp: DDP) -> None:
-        found = (each for each in ddp.module.modules() if isinstance(each, SyncBatchNorm))
-        self._layers = {each: _Layer() for each in found if each.process_group is None}
+        found = (layer for layer in ddp.module.modules() if isinstance(layer, SyncBatchNorm))
+        self._layers = {layer: _Layer() for layer in found if layer.process_group is None}
         self._ends: list[float] = []  # the host's time at the end of each pass until the decision
         self._is_inside_node = False
         self._mean: _Mean | None = None
@@ -91,8 +97,9 @@ class SyncedLayers:
         """Start to average the running statistics, unless this pass has done that; collective."""
         if not self._is_inside_node or self._mean is not None:
             return
-        pairs = ((each.running_mean, each.running_var) for each in self._layers if each.training)
-        buffers = [each.data for pair in pairs for each in pair if each is not None]
+        training = (layer for layer in self._layers if layer.training)
+        pairs = ((layer.running_mean, layer.running_var) for layer in training)
+        buffers = [buffer.data for pair in pairs for buffer in pair if buffer is not None]
         if buffers:
             dtype = reduce(torch.promote_types, {each.dtype for each in buffers}, torch.float32)
             flat = torch.cat(buffers).to(dtype)
@@ -119,16 +126,21 @@ class SyncedLayers:
         return self._decide(ddp, worker_size)
 
     def _report(self, worker_size: int) -> _Report:
-        used = [each for each in self._layers.values() if each.calls]
+        used = [layer for layer in self._layers.values() if layer.calls]
         return _Report(
             node_size=worker_size if worker_size > 1 else local_size() or 0,
             step_seconds=min(later - earlier for earlier, later in pairwise(self._ends)),
-            calls_per_step=2 * sum(each.calls for each in used) / (PASSES - 1),
-            batch=min((each.samples / each.calls for each in used), default=0),
+            calls_per_step=2 * sum(layer.calls for layer in used) / (PASSES - 1),
+            batch=min((layer.samples / layer.calls for layer in used), default=0),
         )
 
     def _decide(self, ddp: DDP, worker_size: int) -> str:
-        """Keep the layers inside their nodes if that pays and keeps the loss; collective."""
+        """Decide whether the layers take their statistics from their node alone; collective.
+
+        They do if that saves enough time, and if each node has enough samples. Return a line for
+        the log, or an empty string if the layers cost too little to matter or the nodes are not
+        uniform.
+        """
         job, device = ddp.process_group, ddp.device
         reports = _Report(*_gather(list(self._report(worker_size)), job, device).unbind(1))
         sizes = set(reports.node_size.tolist())
@@ -136,7 +148,7 @@ class SyncedLayers:
         if sizes or not 0 < size < job.size() or job.size() % size:
             return ""
         share_per_second = float((reports.calls_per_step / reports.step_seconds).min())
-        channels = sum(each.num_features for each in self._layers) // len(self._layers)
+        channels = sum(layer.num_features for layer in self._layers) // len(self._layers)
         across = _seconds_per_call(job, job, channels, device)
         if across * share_per_second <= MAX_SHARE:
             return ""
@@ -167,7 +179,9 @@ def _patch() -> None:
     wrap(SyncBatchNorm, "forward", forward)
 
 
-def _forward_in_training(original: Callable[..., Tensor], layer: SyncBatchNorm, x: Tensor) -> Any:
+def _forward_in_training(
+    original: Callable[..., Tensor], layer: SyncBatchNorm, x: Tensor
+) -> Tensor:
     known = _LAYERS.get(layer)
     if known is None or layer.process_group is not None or not _precedes_backward():
         return original(layer, x)
@@ -197,7 +211,7 @@ def _node_group(default_group: object, size: int) -> Any:
     return process_groups.make(range(first, first + size))[0]
 
 
-def _gather(values: list[float], group: Any, device: torch.device) -> Tensor:
+def _gather(values: list[float], group: dist.ProcessGroup, device: torch.device) -> Tensor:
     """Return the values of all ranks on the CPU, one row for each; collective."""
     own = torch.tensor(values, dtype=torch.float32, device=device)
     rows = [torch.empty_like(own) for _ in range(group.size())]
@@ -205,7 +219,9 @@ def _gather(values: list[float], group: Any, device: torch.device) -> Tensor:
     return torch.stack(rows).cpu()
 
 
-def _seconds_per_call(group: Any, job: Any, channels: int, device: torch.device) -> float:
+def _seconds_per_call(
+    group: dist.ProcessGroup, job: dist.ProcessGroup, channels: int, device: torch.device
+) -> float:
     """Time a layer's all-gather over a group, and return the slowest rank's result; collective."""
     values = [0.0] * (2 * channels + 1)
     _gather(values, group, device)  # this connects the ranks, and waits for the last one

@@ -13,7 +13,7 @@ _JOIN_SECONDS = 2.0
 
 
 def start[Result](call: Callable[[], Result], name: str) -> Future[Result]:
-    """Make a call in a daemon thread, because Python would wait at exit for that of an executor."""
+    """Run a call in a new daemon thread; Python would wait at exit for an executor's thread."""
     outcome = Future[Result]()
     uses_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
     gpu = torch.cuda.current_stream().device if uses_gpu else None
@@ -39,8 +39,8 @@ def repeat[Owner](
 ) -> None:
     """Call ``action(owner)`` at this interval, until the owner is freed or the process exits.
 
-    The first exception is logged, and none ends the thread. One that ``outlasts_exit`` goes on
-    while the handlers of the exit run, so its action must not wait inside of torch.
+    The first exception is logged, and no exception ends the thread. With ``outlasts_exit`` the
+    thread goes on while Python's exit handlers run, so its action must not wait inside of torch.
     """
     reference = weakref.ref(owner)
     running = threading.Lock()  # unlike an event, a finalizer may use it in any thread

@@ -14,7 +14,10 @@ _LOCK = threading.Lock()
 
 
 def count(ranks: Iterable[int], size: int) -> None:
-    """Count what this rank sends in a group. One without ranks has a rank of each worker."""
+    """Count ``size`` bytes that this rank sends in a group with these ranks of the job.
+
+    Empty ``ranks`` stand for a group that has one rank of each worker.
+    """
     with _LOCK:
         _SENT[frozenset(ranks)] += size
 
@@ -29,8 +32,8 @@ def broadcast_bytes(tensor: Tensor, after_source: int, ranks: int) -> int:
 def take(worker: frozenset[int], ranks_per_worker: int) -> int:
     """Return the bytes that have left the ``worker`` of this rank since the last call.
 
-    Each of its ranks sends as much to its counterparts. A ring through several of them leaves the
-    worker only once.
+    Each rank of the worker is assumed to send as much to its counterparts. A ring through several
+    of the worker's ranks leaves the worker only once.
     """
     with _LOCK:
         sent = _SENT.copy()

@@ -32,7 +32,10 @@ def after_backward(callback: Callable[[], None]) -> None:
 
 
 def _at_end_of_pass(callback: Callable[[], None]) -> None:
-    """Reentrant checkpointing runs a pass for each segment, inside a node of the outer pass."""
+    """Call back if the outermost backward pass has ended, or else queue the call again.
+
+    Reentrant checkpointing runs a nested pass for each segment, inside a node of the outer pass.
+    """
     if torch._C._current_autograd_node() is None:
         callback()
     else:

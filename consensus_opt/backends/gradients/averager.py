@@ -1,8 +1,9 @@
 """The hooks and all-reduces that average the gradients of one optimizer.
 
-torch's reducer cannot serve. It has to see each forward pass to find unused parameters, and to know
-beforehand which gradients are sparse; an optimizer may have no model. So the buckets here are a
-prediction from earlier passes, and what that has missed is averaged when the pass has ended.
+torch's reducer cannot be used here. It has to see each forward pass to find unused parameters, and
+to know beforehand which gradients are sparse, and an optimizer may have no model. So the buckets
+here are predicted from earlier passes. Gradients that the prediction has missed are averaged when
+the pass has ended.
 """
 
 import zlib
@@ -57,7 +58,7 @@ class Reduction(NamedTuple):
     start: Callable[[dict[str, Tensor], Tensor, Sequence[Tensor]], list[Pending]]
     bucket_values: Callable[[int], int]
     compare: Callable[[dict[str, Tensor], bool], Pending]
-    waiting: Callable[[torch.device], AbstractContextManager[Any]]
+    waiting: Callable[[torch.device], AbstractContextManager[object]]
 
 
 class Change(NamedTuple):
@@ -74,16 +75,17 @@ class Change(NamedTuple):
 class GradientAverager:
     """Averages an optimizer's gradients over the ranks of a worker, in each backward pass.
 
-    It skips the passes before the optimizer's ``backward_passes_per_step``-th, if that is set. What
-    is not averaged by ``step()`` is averaged there, so a rank may have no batch in a step.
+    If the optimizer sets ``backward_passes_per_step``, gradients only accumulate until that many
+    passes have run. Whatever is not averaged before ``step()`` is averaged there, so a rank may
+    have no batch in a step.
 
     The coordinator says when to average. Then all ranks make the same calls, whichever gradients
     they have: they all-reduce each predicted bucket in order, gather who has what, and all-reduce
     the rest.
 
     Args:
-        optimizer: It gets this averager, until :meth:`remove`.
-        connect: Is called once, at the latest in the first backward pass; it may be collective.
+        optimizer: The averager stays attached to it until :meth:`remove`.
+        connect: Called once, at the latest in the first backward pass; it may be collective.
         reduction: Carries the buckets, if they also go to other workers.
 
     Attributes:
@@ -131,7 +133,7 @@ class GradientAverager:
         if self.key:
             del self._coordinator.averagers[self.key]
 
-    def _after_step(self, *_: Any) -> None:
+    def _after_step(self, *_: object) -> None:
         sparse.allow_dense_reads(self._made_dense)
         self._begin_step()
 
@@ -242,7 +244,7 @@ class GradientAverager:
         """The size of the gradients that the next backward pass is expected to bring."""
         return sum(bucket.nbytes for bucket in self._buckets)
 
-    def waiting(self) -> AbstractContextManager[Any]:
+    def waiting(self) -> AbstractContextManager[object]:
         """Time a wait for the other ranks, if they include other workers."""
         if self._reduction is None or not self._names:
             return nullcontext()
@@ -365,7 +367,7 @@ class GradientAverager:
         return changed
 
     def _keep_dense(self, sparse_dims: dict[Tensor, int]) -> None:
-        """Zero the entries of the gradients that ``sparse_as_dense`` leaves dense for now."""
+        """Zero the entries of ``sparse_dims`` for gradients that stay dense until ``step()``."""
         for p in sparse.dense_before_step(self._optimizer):
             if sparse_dims.get(p):
                 self._made_dense[p] = sparse_dims[p]
@@ -406,7 +408,11 @@ class GradientAverager:
         return changed
 
     def _largest(self, own: list[Any]) -> Tensor:
-        """Return the maximum over the ranks. Nodes send the values only if checksums differ."""
+        """Return the elementwise maximum of ``own`` over the ranks; collective.
+
+        If the ranks span several workers, they first compare checksums, and send the values only if
+        those differ.
+        """
         values = torch.tensor(own, dtype=torch.int64, device="cpu")
         if self._reduction is not None:
             sums = gather_numbers(self.transport, [zlib.crc32(values.numpy().tobytes())])
@@ -415,7 +421,10 @@ class GradientAverager:
         return self.transport.gather(values).amax(0)
 
     def _predict(self, changed: dict[Tensor, Change]) -> None:
-        """Expect the gradients that both of the last two passes had, in the order of this one."""
+        """Plan the next pass's buckets, for the gradients that both of the last two passes had.
+
+        The gradients are ordered as they arrived in the latest pass.
+        """
         expected = [p for p in changed if self._last is None or p in self._last]
         is_right = len(expected) == sum(len(bucket.parameters) for bucket in self._buckets)
         if not (is_right and all(changed[p].is_sent for p in expected)):

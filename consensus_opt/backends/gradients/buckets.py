@@ -29,8 +29,8 @@ class Bucket:
         self._flat = torch.empty(sum(sizes), dtype=dtype, device=device)
         # With the strides that gradients have, one kernel copies them all.
         self._views = [
-            part.as_strided(each.shape, torch.empty_like(each, device="meta").stride())
-            for each, part in zip(like, torch.split(self._flat, sizes), strict=True)
+            part.as_strided(tensor.shape, torch.empty_like(tensor, device="meta").stride())
+            for tensor, part in zip(like, torch.split(self._flat, sizes), strict=True)
         ]
         self._pending: list[Pending] = []
 

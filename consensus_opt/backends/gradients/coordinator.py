@@ -1,8 +1,9 @@
 """How the ranks of a worker agree on which gradients to average, and when.
 
 Ranks may run different numbers of backward passes, which may reach different optimizers. So no rank
-assumes where the others are. At the end of a pass, in ``synchronize()`` and in ``step()`` it sends
-them a request, and all ranks derive the same decision from the same requests:
+assumes where the others are. At the end of a pass, in ``synchronize()`` and in ``step()``, a rank
+sends the others a *request*, which says where it is and which optimizers' gradients it has. One
+such exchange is a *negotiation*, and all ranks derive the same decision from it:
 
 - If some optimizer is in the requests of all ranks, they are at the same place in the script, and
   average the gradients of every optimizer that any of them has asked for.
@@ -10,8 +11,9 @@ them a request, and all ranks derive the same decision from the same requests:
 - A rank leaves ``backward()`` after one negotiation, ``synchronize()`` when no rank is in a
   backward pass, and ``step()`` when all ranks are in it.
 - Under ``quantized_gradients()`` a rank in ``hvd.join()`` asks for nothing, and adds zeros.
-- A rank that waits for one of the script's collectives names it, when the others call for it. Those
-  that have not started that collective leave without an average, and the rest ask again.
+- A rank that waits for one of the script's own collectives answers a negotiation by naming that
+  collective (see ``tickets``). Ranks that have not started it leave without averaging, so that they
+  can reach it. The other ranks ask again.
 
 Requests have a transport of their own, because ranks start buckets before they negotiate.
 """
@@ -39,15 +41,19 @@ from consensus_opt.backends.gradients import tickets
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers, gather_texts
 
 _COORDINATORS: dict[tuple[int, ...], Coordinator] = {}
-"""By the ranks of the worker. All optimizers share one, since a pass may reach any of them."""
+"""The coordinators, by the ranks of their worker.
+
+All optimizers share one coordinator, because a backward pass may reach any of them.
+"""
 _IS_UNGUARDED = ContextVar("is_unguarded", default=False)
 
 
 class Call(IntEnum):
     """Where in the script a rank is.
 
-    ``POLL`` and ``WAIT`` are for a collective that each rank starts at a time of its own. The last
-    two are the script's own calls that all ranks announce.
+    ``POLL`` and ``WAIT`` mean that the rank polls or waits for a collective of the script, which
+    each rank may start at a different time. ``COLLECTIVE`` and ``JOIN`` are calls of the script
+    that every rank announces when it enters them.
     """
 
     BACKWARD = 0
@@ -66,12 +72,12 @@ class Status(NamedTuple):
     """What a rank tells the others about the gradients of one optimizer.
 
     Attributes:
-        is_pending: They were not averaged in this step, or a backward pass has run since.
-        has_edits: The script has changed some in a way that needs an average.
-        written: A hash of which ones the script has written in place.
-        is_repeated: One of them was accumulated more than ``backward_passes_per_step`` times.
-        holds_mean: One of them is still the tensor that received the mean.
-        is_closed: The script has gone on as if they were final, so no further pass may come.
+        is_pending: The gradients were not averaged in this step, or a backward pass has run since.
+        has_edits: The script has changed some gradients in a way that needs an average.
+        written: A hash of which gradients the script has written in place.
+        is_repeated: A gradient was accumulated more than ``backward_passes_per_step`` times.
+        holds_mean: A gradient is still the tensor that received the mean.
+        is_closed: The script has treated the gradients as final, so no further pass may come.
     """
 
     is_pending: bool = True
@@ -83,7 +89,13 @@ class Status(NamedTuple):
 
 
 class Request(NamedTuple):
-    """A rank's call, its optimizers by their keys, and whether it has started buckets."""
+    """What a rank sends in a negotiation.
+
+    Attributes:
+        call: Where in the script the rank is.
+        optimizers: The status of each optimizer that it asks about, by the optimizer's key.
+        has_started: Whether it has started buckets during the backward pass.
+    """
 
     call: Call
     optimizers: dict[str, Status]
@@ -91,7 +103,10 @@ class Request(NamedTuple):
 
 
 class Averager(Protocol):
-    """The gradients of one optimizer; ``key`` identifies it on all ranks."""
+    """What the coordinator needs of the ``GradientAverager`` of one optimizer.
+
+    ``key`` identifies the optimizer on all ranks.
+    """
 
     key: str
 
@@ -103,7 +118,7 @@ class Averager(Protocol):
 
     def end_pass(self) -> bool: ...
 
-    def waiting(self) -> AbstractContextManager[Any]: ...
+    def waiting(self) -> AbstractContextManager[object]: ...
 
     def status(self) -> Status: ...
 
@@ -127,7 +142,7 @@ class Coordinator:
         self._connections = 0
         self._transport: BackendTransport
         self._is_open = False
-        self._largest: deque[str] = deque(maxlen=2)  # the keys of the last two backward passes
+        self._largest: deque[str] = deque(maxlen=2)  # the largest optimizer of the last two passes
         self._awaited: Call | None = None  # the script's call in which other ranks are waiting
         self._spans_workers = False
         self._joined: tuple[Any, Tensor] | None = None  # the gather that a joined rank has started
@@ -136,7 +151,10 @@ class Coordinator:
     def connect(
         transport: BackendTransport, spans_workers: bool = False
     ) -> tuple[Coordinator, Iterator[str]]:
-        """Return the coordinator of these ranks, and keys for new optimizers; on all of them."""
+        """Return the coordinator of these ranks, and an iterator of keys for new optimizers.
+
+        All of these ranks must call it in the same order, so that their keys agree.
+        """
         self = _COORDINATORS.setdefault(tuple(transport.job_ranks), Coordinator())
         self._transport, self._is_open = transport, True
         if isinstance(transport, GlooTransport):
@@ -145,7 +163,7 @@ class Coordinator:
         self._spans_workers = spans_workers
         self._largest.clear()
         number = next(self._numbers)
-        return self, (f"{number}.{each}" for each in count())
+        return self, (f"{number}.{index}" for index in count())
 
     def disconnect(self, transport: BackendTransport) -> None:
         """Undo :meth:`connect` on all ranks. The transport stays open while others negotiate."""
@@ -165,14 +183,15 @@ class Coordinator:
     def overlapped(self) -> Averager | None:
         """The one optimizer that may start buckets during a backward pass.
 
-        NCCL deadlocks if ranks start the all-reduces of two optimizers in different orders. This
-        is the largest one of the pass before the last, which is also right if two models alternate.
+        NCCL deadlocks if ranks start the all-reduces of two optimizers in different orders. So only
+        one may overlap: the optimizer with the most gradients in the pass before the last. That
+        choice is also right if two models alternate.
         """
         return self.averagers.get(self._largest[0]) if self._largest else None
 
     def end_pass(self) -> None:
         """Average the gradients of a backward pass, unless other ranks are somewhere else."""
-        due = [each for each in self.averagers.values() if each.end_pass()]
+        due = [averager for averager in self.averagers.values() if averager.end_pass()]
         if due and self._awaited is not Call.COLLECTIVE:
             self._negotiate(Call.BACKWARD, due)
 
@@ -189,7 +208,7 @@ class Coordinator:
     def _negotiate(self, call: Call, averagers: list[Averager]) -> set[Call]:
         """Exchange requests, do what they ask for, and return the calls that the ranks are in."""
         overlapped = self.overlapped
-        statuses = {each.key: each.status() for each in averagers}
+        statuses = {averager.key: averager.status() for averager in averagers}
         own = Request(call, statuses, overlapped is not None and overlapped.has_started)
         text = json.dumps(own, sort_keys=True)
         self._is_open = False  # unless the negotiation succeeds
@@ -224,7 +243,10 @@ class Coordinator:
         return rows
 
     def _gather_until_answered(self, call: Call, text: str) -> Tensor:
-        """Gather again while ranks wait for collectives, unless this rank has to go on for them."""
+        """Gather the headers, and repeat that while other ranks wait for a script's collective.
+
+        This rank stops repeating if it has yet to start such a collective itself.
+        """
         deadline = time.monotonic() + self._transport.timeout
         while True:
             rows = self._gather(call, zlib.crc32(text.encode()))
@@ -266,6 +288,7 @@ class Coordinator:
         return calls - {Call.JOIN} if self._adds_zeros else calls
 
     def _serve(self, texts: list[str]) -> None:
+        """Average the gradients that the requests of all ranks call for; collective."""
         requests = [_parse(text) for text in texts if text]  # a joined rank sends an empty text
         keys = [set(request.optimizers) for request in requests]
         chosen = sorted(set.union(*keys)) if set.intersection(*keys) else []
@@ -282,21 +305,23 @@ class Coordinator:
         pending = [self.averagers[k] for k in chosen if any(s.is_pending for s in statuses[k])]
         overlapped = self.overlapped
         if overlapped in pending:
-            pending.sort(key=lambda each: each is not overlapped)
+            pending.sort(key=lambda averager: averager is not overlapped)
         elif overlapped is not None and any(request.has_started for request in requests):
             overlapped.discard_buckets()
         for averager in pending:
             averager.average()
         if pending and Call.BACKWARD in calls:
-            self._largest.append(max(pending, key=lambda each: each.predicted_bytes).key)
+            self._largest.append(max(pending, key=lambda averager: averager.predicted_bytes).key)
         elif chosen and not pending and len(calls) == 1 and _are_edited(statuses[chosen[0]]):
             self.averagers[chosen[0]].average_edits()
 
     def _refuse_different_steps(self, optimizers: dict[str, list[Status]]) -> None:
         """Raise if one rank has finished a step's gradients, and another brings the next step's."""
         for key, statuses in optimizers.items():
-            is_repeated = any(each.is_repeated for each in statuses)
-            finished = sum(each.is_closed or (is_repeated and each.holds_mean) for each in statuses)
+            is_repeated = any(status.is_repeated for status in statuses)
+            finished = sum(
+                status.is_closed or (is_repeated and status.holds_mean) for status in statuses
+            )
             if finished and finished > self._count_cleared(key):
                 self._transport.give_up(
                     "the ranks of a worker average the gradients of different steps: one has "
@@ -308,7 +333,7 @@ class Coordinator:
                 )
 
     def _count_cleared(self, key: str) -> int:
-        """Count the ranks without a batch, whose last mean ``zero_grad()`` has overwritten."""
+        """Count the ranks that had no batch, and whose last mean ``zero_grad()`` has zeroed."""
         return int(gather_numbers(self._transport, [self.averagers[key].has_cleared()]).sum())
 
     @contextmanager
@@ -344,7 +369,8 @@ class Coordinator:
     def add_zeros(self, until_all_join: bool = False) -> None:
         """In ``hvd.join()``, take part in the negotiations that the other ranks have begun."""
         while self._joined is not None and (until_all_join or self._joined[0].is_complete()):
-            (pending, rows), self._joined = self._joined, None
+            pending, rows = self._joined
+            self._joined = None
             self._is_open = False  # unless the negotiation succeeds
             pending.wait()
             if (calls := self._calls_in(rows)) and max(calls) <= Call.STEP:
@@ -362,7 +388,7 @@ def coordinators() -> list[Coordinator]:
 
 
 def restart() -> None:
-    """Forget the earlier ranks, as a process has that has just joined the job."""
+    """Forget all coordinators and tickets, to be in the state of a newly started process."""
     _COORDINATORS.clear()
     tickets.restart()
 
@@ -398,7 +424,10 @@ def is_unguarded() -> bool:
 
 
 def _header(call: Call, value: int = 0) -> Tensor:
-    """Return the call with a ticket, or with a hash: requests are sent only if those differ."""
+    """Return the header of a request: the call, and either a ticket or the request's hash.
+
+    The full requests are sent only if the headers of the ranks differ.
+    """
     return torch.tensor([call, value], dtype=torch.int64, device="cpu")
 
 
@@ -409,4 +438,4 @@ def _parse(text: str) -> Request:
 
 
 def _are_edited(statuses: list[Status]) -> bool:
-    return any(each.has_edits for each in statuses) or len({s.written for s in statuses}) > 1
+    return any(status.has_edits for status in statuses) or len({s.written for s in statuses}) > 1

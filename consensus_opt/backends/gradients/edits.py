@@ -1,7 +1,8 @@
-"""What the script has done to a gradient since it was averaged.
+"""Tells what the script has done to a gradient since it was averaged.
 
 Scripts clip, unscale and assign gradients between ``backward()`` and ``step()``. Comparing the
-values of all ranks makes the host wait for the GPU, so identity and version tell when it is needed.
+values of all ranks would make the host wait for the GPU. So the identity and the version counter of
+each gradient tell first whether such a comparison is needed.
 """
 
 from enum import IntEnum
@@ -12,11 +13,11 @@ from torch.utils.weak import TensorWeakRef
 
 
 class Edit(IntEnum):
-    """One rank's view of a gradient, in the order of how surely it has to be averaged."""
+    """What has happened to a gradient on one rank; the higher, the surer it needs averaging."""
 
     NONE = 0
     WRITTEN = 1
-    """Written in place. If all ranks have done so, as in clipping, it stays, as under DDP."""
+    """Written in place. If all ranks have done so, as in clipping, it is not averaged again."""
     SUSPECT = 2
     """Possibly written, at a time when Horovod would still average the result."""
     REPLACED = 3
@@ -26,7 +27,7 @@ class Edit(IntEnum):
 
 
 class Averaged:
-    """A gradient as its all-reduce has left it; ``zero_grad()`` can still free it.
+    """Remembers a gradient as its all-reduce has left it; ``zero_grad()`` can still free it.
 
     Args:
         is_final: False if no backward pass has reached the parameter, so that the script may be
@@ -43,7 +44,11 @@ class Averaged:
         self._of_others = None if had_own else gradient.detach()
 
     def edit(self, gradient: Tensor | None, is_complete: bool, trusts_writes: bool) -> Edit:
-        """Compare with the current gradient; ``is_complete`` once the script has finished it."""
+        """Tell how the parameter's current ``gradient`` differs from the averaged one.
+
+        ``is_complete`` says that the script has finished with the gradient. ``trusts_writes`` says
+        that a write in place need not be averaged if all ranks have made it.
+        """
         if gradient is None or gradient is not self._gradient():
             return Edit.REPLACED
         if _address(gradient) != self._address:  # as after ``p.grad.data = ...``
@@ -63,7 +68,7 @@ class Averaged:
 
 
 def needs_average(least: int, most: int) -> bool:
-    """Decide from the least and the most that the ranks of a worker have done to a gradient."""
+    """Tell whether to average a gradient, given the lowest and highest ``Edit`` of all ranks."""
     return most > Edit.WRITTEN or least != most
 
 

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from torch import Tensor
+from torch.utils.hooks import RemovableHandle
 from torch.utils.weak import WeakIdKeyDictionary
 
 _HOOKS: Any = WeakIdKeyDictionary()
@@ -11,7 +12,7 @@ _HOOKS: Any = WeakIdKeyDictionary()
 
 
 class _Hook(NamedTuple):
-    handle: Any
+    handle: RemovableHandle
     spans_workers: bool
 
 

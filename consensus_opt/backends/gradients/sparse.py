@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.optim import SGD, Adagrad, SparseAdam
+from torch.optim import SGD, Adagrad, Optimizer, SparseAdam
 from torch.utils._pytree import tree_map_only
 
 from consensus_opt.backends.gradients.edits import version
@@ -29,7 +29,7 @@ def dense_before_step(optimizer: Any) -> set[Tensor]:
     return _with_dense_nesterov_momentum(inner)
 
 
-def make_sparse(inner: Any, sparse_dims: Mapping[Tensor, int]) -> None:
+def make_sparse(inner: Optimizer, sparse_dims: Mapping[Tensor, int]) -> None:
     """Give these gradients their sparse dimensions back, where the optimizer accepts them."""
     accepted = _accepted(inner)
     for parameter, sparse_dim in sparse_dims.items():
@@ -71,19 +71,23 @@ class _AlsoDense(Tensor):
                 return result
 
 
-def _accepted(inner: Any) -> set[Tensor]:
+def _accepted(inner: Optimizer) -> set[Tensor]:
     """Return the parameters that surely take sparse gradients; a subclass may have another step."""
     if type(inner) not in (SGD, Adagrad):
         return set()
     groups = (
-        each for each in inner.param_groups if not (each["weight_decay"] or each.get("fused"))
+        group for group in inner.param_groups if not (group["weight_decay"] or group.get("fused"))
     )
     return _parameters(groups) - _with_dense_nesterov_momentum(inner)
 
 
-def _with_dense_nesterov_momentum(inner: Any) -> set[Tensor]:
-    """SGD cannot add that to a sparse gradient. It has one if it resumes from dense gradients."""
-    parameters = _parameters(each for each in inner.param_groups if each.get("nesterov"))
+def _with_dense_nesterov_momentum(inner: Optimizer) -> set[Tensor]:
+    """Return the parameters that have Nesterov momentum in a dense buffer.
+
+    SGD cannot add such a buffer to a sparse gradient. It has one if it resumes from dense
+    gradients.
+    """
+    parameters = _parameters(group for group in inner.param_groups if group.get("nesterov"))
     momenta = {p: inner.state.get(p, {}).get("momentum_buffer") for p in parameters}
     return {p for p, momentum in momenta.items() if momentum is not None and not momentum.is_sparse}
 

@@ -1,7 +1,8 @@
-"""The default transport of a Horovod job: gloo groups of our own, which meet through Horovod.
+"""The default transport of a Horovod job: our own gloo groups, connected through Horovod.
 
-Each operation of Horovod waits for a cycle, which crosses the network several times. It also
-advances the counter by which Horovod matches the script's unnamed collectives. Ours do neither.
+Each operation of Horovod waits for a negotiation cycle, which crosses the network several times. It
+also advances the counter by which Horovod matches the script's unnamed collectives. Operations of
+our own groups do neither.
 """
 
 from collections.abc import Sequence
@@ -41,8 +42,9 @@ def connect(
 ) -> Transport:
     """Return the transport between the workers of a process set; collective over it.
 
-    ``name`` is one of ``TRANSPORTS``. By default Horovod keeps the groups of more than two ranks if
-    it runs over MPI: MPI sums in another order than gloo, so the last bits of a mean would change.
+    ``name`` is one of ``TRANSPORTS``. By default, groups of more than two ranks send through
+    Horovod if it runs over MPI. MPI sums in another order than gloo, so with gloo the last bits of
+    a mean would change.
     """
     job = _Job(process_set, timeout)
     if job.size == hvd.size():
@@ -65,13 +67,13 @@ class _Job(HorovodTransport):
         """Connect none: each group that this transport creates has its own liveness check."""
 
     def split(self, groups: Sequence[Sequence[int]]) -> Any:
-        """Return this rank's gloo group, or on all ranks Horovod's transport if one fails."""
-        ranks = sorted(next(each for each in groups if self.rank in each))
+        """Return this rank's gloo group; if any group cannot connect, all ranks use Horovod."""
+        ranks = sorted(next(group for group in groups if self.rank in group))
         if self.size > 1 and len(ranks) <= self.largest_group:
             meeting = meet(self, ranks)
             store, host, _, problem = meeting
             if not (problem := problem or try_gloo(self, ranks, store, host, CONNECT_SECONDS)):
-                job_ranks = [self.job_ranks[each] for each in ranks]
+                job_ranks = [self.job_ranks[rank] for rank in ranks]
                 return BesideHorovod(meeting, ranks.index(self.rank), job_ranks, self.timeout)
             self.largest_group = 0
             if self.rank == 0:
@@ -94,8 +96,9 @@ def _warn_of_fallback(problem: str) -> None:
 class BesideHorovod(GlooTransport):
     """A gloo group among ranks of a Horovod job; creating one is collective.
 
-    A rank in ``hvd.join()`` has to learn that the others wait for it. Every call begins with a
-    gather, in which they call their peers.
+    A rank in ``hvd.join()`` has to learn that the others wait for it. So every call of the
+    optimizer begins with a gather, in which the ranks send their peers a signal that
+    ``is_called()`` detects.
     """
 
     backend = "gloo beside Horovod"

@@ -48,7 +48,8 @@ def guarded(
 ) -> Callable[..., Any]:
     """Return Horovod's collective of this name with its guards.
 
-    If :class:`Handles` sees all of the script's waits, a collective of tensors is not announced.
+    ``has_handles`` says that :class:`Handles` sees all of the script's waits. A collective of
+    tensors then need not be announced to the other ranks.
     """
     if name in _OF_OBJECTS:
         return _beside_passes(collective)
@@ -58,10 +59,11 @@ def guarded(
 
 
 class Handles:
-    """The script's running collectives, which the ranks may start many steps apart.
+    """Tracks the script's running collectives, which the ranks may start many steps apart.
 
-    A rank that has skipped ``backward()`` may wait for one, while the others wait for its
-    gradients. So it answers them while it waits. Horovod's blocking calls have handles too.
+    A rank that has skipped ``backward()`` may wait for such a collective, while the others wait for
+    its gradients. So while it waits, it answers their negotiations. Horovod's blocking calls have
+    handles too.
     """
 
     def __init__(self) -> None:
@@ -101,9 +103,11 @@ def _is_global(arguments: Mapping[str, Any]) -> bool:
 
 
 def _beside_passes(collective: Callable[..., Any]) -> Callable[..., Any]:
-    """A rank with fewer backward passes may wait for this call, while the others wait for it.
+    """Wrap a collective so that a rank tells the coordinators when it enters the call.
 
-    All ranks start an asynchronous call, so that tells them too; one may synchronize it alone.
+    Otherwise a rank with fewer backward passes could wait in the collective, while the others wait
+    for its gradients. An asynchronous collective is announced when it starts, because all ranks
+    start it, whereas one rank may synchronize it alone.
     """
 
     @wraps(collective)
@@ -116,11 +120,15 @@ def _beside_passes(collective: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _beside_rounds(collective: Callable[..., Any]) -> Callable[..., Any]:
-    """Horovod names an unnamed call by a count of all calls, also those of ``HorovodTransport``.
+    """Wrap a collective so that it matches on all ranks while a round runs in the background.
 
-    A blocking call gets a fixed name, and an asynchronous one a number that only such calls
-    advance. Those of a backward pass can have neither, nor can a newcomer of an elastic job know
-    that number. So they wait for the round in flight, after which Horovod's count is the same.
+    Horovod names an unnamed call by a count of all calls, including those of ``HorovodTransport``,
+    which a background round advances at different times on each rank. So a blocking call gets a
+    fixed name, and an asynchronous call gets a number that only such calls advance.
+
+    Neither works for the call that autograd makes in the backward pass of a collective, and a new
+    member of an elastic job cannot know the number. In these cases the round in flight is finished
+    first, after which Horovod's count is the same on all ranks.
     """
     is_async = "_async" in collective.__name__
 

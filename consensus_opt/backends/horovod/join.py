@@ -1,11 +1,13 @@
 """``hvd.join()``: a rank without data takes part in the others' rounds with its current model.
 
-It waits in Horovod's own join, which answers the script's all-reduces with zeros. Meanwhile it
-answers the rounds of gloo groups, when their ranks call it. ``HorovodTransport`` can send nothing
-during that join: its ranks count each other before a round, and if one is missing they join too.
-That wakes it, and they send the port that identifies the transport of the round.
+The rank waits in Horovod's own join, which answers the script's all-reduces with zeros. Meanwhile
+it takes part in the rounds of gloo groups, whenever their other ranks signal one.
 
-Under ``quantized_gradients()`` it adds zeros to the others' gradients, as with Horovod's optimizer.
+``HorovodTransport`` can send nothing during Horovod's join. So its ranks count each other before a
+round, and if a rank is missing, they all join too. That ends the waiting rank's join, and they send
+it the port number that identifies the transport of the round.
+
+Under ``quantized_gradients()`` the rank adds zeros to the gradients, as Horovod's optimizer does.
 """
 
 import time
@@ -70,7 +72,10 @@ def _adopt_largest_clocks(optimizers: dict[int, Any], answered: set[int]) -> Non
 
 
 def _by_port() -> dict[int, Any]:
-    """Return the optimizers with other workers; of a copy and its original, the original."""
+    """Return the optimizers that have other workers, by the port of their transport.
+
+    A copy of an optimizer has the same port as the original, which is the one returned.
+    """
     found: dict[int, Any] = {}
     for optimizer in list(ATTACHED):
         across = _across(optimizer)

@@ -1,4 +1,4 @@
-"""Spares the link the tensors of ``hvd.broadcast_parameters`` that no rank lacks."""
+"""Skips the tensors in ``hvd.broadcast_parameters`` that are already equal on all ranks."""
 
 from typing import Any
 
@@ -13,14 +13,14 @@ def without_equal(params: Any) -> Any:
     """Leave out the tensors that all ranks have already; collective over the whole job."""
     if not isinstance(params, dict | list):  # Horovod refuses it
         return params
-    if isinstance(params, list):  # unnamed calls would not match: see horovod_guards.py
+    if isinstance(params, list):  # unnamed calls would not match: see guards.py
         params = [p if isinstance(p, tuple) else (f"unnamed {i}", p) for i, p in enumerate(params)]
     named = sorted(params.items()) if isinstance(params, dict) else params
     own = {
-        name: (each.shape, each.stride(), each.dtype, int(checksum(each)))
-        for name, each in named
-        if isinstance(each, Tensor) and can_be_averaged(each)
+        name: (tensor.shape, tensor.stride(), tensor.dtype, int(checksum(tensor)))
+        for name, tensor in named
+        if isinstance(tensor, Tensor) and can_be_averaged(tensor)
     }
     of_ranks = allgather_values(own, "checksums")
-    equal = {name for name in own if all(each.get(name) == own[name] for each in of_ranks)}
-    return [(name, each) for name, each in named if name not in equal]
+    equal = {name for name in own if all(of_rank.get(name) == own[name] for of_rank in of_ranks)}
+    return [(name, tensor) for name, tensor in named if name not in equal]

@@ -1,11 +1,13 @@
 """Horovod's collectives as a transport.
 
 Horovod has no point-to-point messages, so gossip is an alltoall whose splits are zero except for
-the neighbours. It matches operations by name, and negotiates for several round trips unless it has
-cached that name with the same shape. So both are reused. It has no timeout, so every wait polls.
+the neighbours. Horovod matches operations by name, and negotiates for several round trips unless it
+has cached that name with the same shape. So names and shapes are reused. It has no timeout, so
+every wait polls.
 
 An alltoall of GPU tensors synchronises the default stream to allocate its output, and a Horovod
-without NCCL copies results on that stream. Either would end the overlap, so both are staged here.
+without NCCL copies results on that stream. Either would end the overlap with the computation, so in
+both cases the tensors go through host memory.
 """
 
 import os
@@ -160,7 +162,10 @@ class HorovodTransport(BackendTransport):
         return Then(started, distribute)
 
     def _wire(self, parts: list[Tensor]) -> Tensor:
-        """Join messages in a tensor whose length rarely changes; what follows them is not sent."""
+        """Concatenate messages into a padded tensor, whose length rarely changes.
+
+        A steady length keeps Horovod's cache valid. The padding is not sent.
+        """
         size = sum(map(len, parts))
         self._wire_bytes = max(self._wire_bytes, 1 << (size - 1).bit_length())
         if len(parts) == 1 and size == self._wire_bytes:
@@ -312,8 +317,9 @@ def initialization() -> object:
 def _hold_tensors(handle: int, name: str) -> None:
     """Keep a C++ reference to an operation's tensors, until it succeeds or ``hvd.init()``.
 
-    To drop the last one, torch takes the GIL. At its shutdown Horovod would do so under a lock, for
-    which a thread that starts an operation waits with the GIL: a deadlock.
+    torch takes the GIL to drop the last reference to a tensor. At its shutdown, Horovod would drop
+    it while holding a lock. A thread that starts an operation waits for that lock while holding the
+    GIL, so the two would deadlock.
     """
     *inputs, output = mpi_ops._handle_map[handle]
     outputs = output if isinstance(output, tuple) else [output]
@@ -326,7 +332,10 @@ def is_running(began_in: object) -> bool:
 
 
 def _poll(handle: int, began_in: object) -> bool:
-    """Tell whether an operation is complete; after a new ``hvd.init()`` its handle is another's."""
+    """Tell whether an operation is complete; raise if Horovod has been shut down since.
+
+    After a new ``hvd.init()``, the same handle would stand for another operation.
+    """
     with suppress(ValueError):  # hvd.shutdown() begins by clearing all handles
         if is_running(began_in):
             return bool(hvd.poll(handle))
