@@ -17,7 +17,7 @@ from consensus_opt.worker.parameters import Named
 
 
 def layouts(context: Context, kind: str, tensors: Named) -> dict[str, str]:
-    """Describe tensors that all ranks must have, in any order."""
+    """Describe the shape and dtype of tensors that all ranks must have, sorted by name."""
     return {f"{kind} #{n}": layout(tensors[n], context.transport.batch) for n in sorted(tensors)}
 
 
@@ -33,14 +33,14 @@ def differing(
         return []
     positions = _differing_positions(tensors, levels) if tensors else []
     if shards is not None and shards.size > 1:
-        positions = [*each for each in gather_json(shards, positions)]
+        positions = [*of_shard for of_shard in gather_json(shards, positions)]
     unequal = set(positions)
     return distinct(tensor for position, tensor in enumerate(tensors) if position in unequal)
 
 
 def _differing_positions(tensors: Sequence[Tensor], levels: Sequence[Transport]) -> list[int]:
     sums = [checksum(tensor, levels[0].batch) for tensor in tensors]
-    own = torch.stack([each.to(sums[0].device) for each in sums], dim=-1)
+    own = torch.stack([value.to(sums[0].device) for value in sums], dim=-1)
     return _is_unequal(own, levels).nonzero().flatten().tolist()
 
 
@@ -54,10 +54,13 @@ def _is_unequal(numbers: Tensor, levels: Sequence[Transport]) -> Tensor:
 
 
 def sent_by_all(context: Context, sends: Sequence[list[Tensor]]) -> list[list[Tensor]]:
-    """Leave out parameters for which some rank has no optimizer state yet."""
-    counts = torch.tensor([len(each) for each in sends], device="cpu")
+    """Leave out the parameters for which some rank has no optimizer state yet.
+
+    ``sends`` has one list for each parameter, with the tensors that this rank would send for it.
+    """
+    counts = torch.tensor([len(tensors) for tensors in sends], device="cpu")
     differs = _is_unequal(counts, context.transport.levels())
-    return [each for each, is_missing in zip(sends, differs, strict=True) if not is_missing]
+    return [tensors for tensors, is_missing in zip(sends, differs, strict=True) if not is_missing]
 
 
 def with_common_order(context: Context, names: set[str]) -> Context:
@@ -72,14 +75,15 @@ def with_common_order(context: Context, names: set[str]) -> Context:
 
 
 def with_replicated_parameters(context: Context) -> Context:
-    """Return the context with the parameters that are identical on all shards of a replica.
+    """Return the context with the names of the parameters that all shards of a replica share.
 
-    A constant tensor proves nothing: the shards of a bias of zeros are identical too.
+    Such parameters are found by comparing values. Constant tensors are left out, because they prove
+    nothing: the shards of a bias of zeros are identical too.
     """
     rows = _flattened(context.inventory.shared())
     varying = {name: row for name, row in rows.items() if (row != row[:1]).any()}
     checksums = [f"{checksum_of_sample([row])} {name}" for name, row in varying.items()]
-    names = [each.partition(" ")[2] for each in common([context.shards], checksums)]
+    names = [text.partition(" ")[2] for text in common([context.shards], checksums)]
     context = replace(context, replicated=common([context.transport], names))
     overlap = gather_numbers(context.shards, [context.has_replicated()])
     return replace(context, shards_overlap=bool(overlap.any()))

@@ -1,4 +1,4 @@
-"""The meanings of the argument ``broadcast``."""
+"""The meanings of the argument ``broadcast`` of ``ConsensusOptimizer``."""
 
 from enum import IntEnum
 

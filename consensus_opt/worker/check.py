@@ -1,7 +1,10 @@
-"""One comparison of all ranks, as it opens each collective call (contract C3).
+"""One comparison of all ranks, which opens each collective call (contract C3).
+
+The ranks compare their *headers*: a few numbers that say what each rank is about to do, and with
+which method and parameters (see ``handshake``).
 
 A check sends its messages in ``start``, ``wait`` and ``end``, and returns or raises in ``result``.
-The steps are separate because a streamed round runs the first three in the background.
+These phases are separate because a streamed round runs the first three in the background.
 """
 
 from collections.abc import Callable, Sequence
@@ -28,9 +31,10 @@ from consensus_opt.worker.handshake import (
 from consensus_opt.worker.state import State
 
 MEASUREMENTS = 138
-"""Behind its header, each rank sends so many fp32 values, in which streaming has its measurements.
+"""The number of fp32 values that follow each header. Streaming puts its measurements there.
 
-All calls and methods send as many, so that ranks can tell each other when those differ.
+All calls and methods send the same number of values, so that the messages still match when ranks
+differ in call or method, and the difference can be reported.
 """
 _AVERAGING = (Call.STEP, Call.AVERAGED, Call.SYNCHRONIZE)
 
@@ -43,14 +47,15 @@ class Check:
         state: Its state, with the clock of the call.
         call: What this rank is about to do.
         parameters: The parameters that the call may average.
-        extra: Describes what else has to be identical.
+        extra: A description of anything else that has to be identical on all ranks.
         lr: The learning rate that this rank proposes.
         sent: Further tensors that the call averages, which have to be finite too.
 
     Attributes:
         own: This rank's header.
-        headers: After ``wait``, those of all ranks, in the order of ``first_difference``.
-        not_finite: Returns what ``finite.count`` says of this rank's parameters.
+        headers: The headers of all ranks, after ``wait``. ``first_difference`` describes their
+            order.
+        not_finite: A function that returns the result of ``finite.count`` for this rank's tensors.
     """
 
     def __init__(
@@ -123,7 +128,7 @@ class Check:
         if self._difference is not None and self._difference.field != "call":
             texts = [self._texts[self._difference.field]]
             for level in self._levels:
-                texts = [*each for each in gather_json(level, texts)]
+                texts = [*gathered for gathered in gather_json(level, texts)]
             self._their_texts = texts
 
     def result(self) -> Agreement:
@@ -142,7 +147,12 @@ class Check:
         return agreed
 
     def _agreement(self, shard: int) -> Agreement:
-        """Return what a shard decides: nodes follow their first rank, but any rank may be off."""
+        """Return the agreement of the ranks that hold this shard.
+
+        A worker of several ranks takes part with the header of its first rank. The clocks of all
+        its ranks are considered, though, because any of them may differ. So are their extras in a
+        step.
+        """
         workers = self._context.transport.size
         ranks = workers * self._context.ranks_per_node
         headers = self.headers[shard * ranks : (shard + 1) * ranks]

@@ -1,7 +1,7 @@
 """How a worker agrees with the others before each collective call (contract C3).
 
-It runs a ``Check``, takes the largest clock of all workers, and gives the ranks' parameters one
-order.
+``Checks`` runs a ``Check``, moves this worker's clock (its count of steps) on to the largest clock
+of all workers, and puts the parameters in the same order on all ranks.
 """
 
 from collections.abc import Container, Iterable, Mapping, Sequence
@@ -35,7 +35,8 @@ class Checks:
 
     def __init__(self, owner: Owner) -> None:
         self._owner = owner
-        self._knows_replicated = False  # whether shards were compared after some training
+        # Whether the shards were compared after a step. Equal initial values prove little.
+        self._knows_replicated = False
 
     @torch.no_grad()
     def start(self, tensors: Iterable[Tensor], if_resumed: bool = True, refusal: str = "") -> None:
@@ -43,7 +44,7 @@ class Checks:
 
         Args:
             tensors: All ranks pass tensors with the same names and shapes.
-            if_resumed: With False, they keep their values if the job has taken a step.
+            if_resumed: Whether to broadcast even if the job has already taken a step.
             refusal: If given, parameters that differ raise a ``ValueError`` with this text.
         """
         context = self._owner.context
@@ -73,7 +74,8 @@ class Checks:
     def before_call(self, call: Call, extra: Mapping[str, object] | None = None) -> Agreement:
         """Raise on all ranks unless all make this call; the caller holds the guard.
 
-        ``extra`` describes what else has to be identical.
+        ``extra`` describes what else has to be identical. Unless the call saves or loads a file,
+        the worker also takes the agreed clock, and the ranks agree on the order of the parameters.
         """
         owner = self._owner
         if call is not Call.START:  # the other ranks may still load before the first step
@@ -101,7 +103,10 @@ class Checks:
         return self._owner.context.shards.size > 1 and not self._knows_replicated
 
     def _align(self, call: Call, moved: Container[int]) -> Buckets:
-        """Return the parameters in one order on all ranks; find those that shards replicate."""
+        """Return the parameters in buckets, in the same order on all ranks; collective.
+
+        For a sharded replica, it also finds out which parameters all shards hold in full.
+        """
         owner = self._owner
         parameters = owner.context.participants(moved)
         if call is Call.START or not parameters.is_ordered:

@@ -9,11 +9,14 @@ from consensus_opt.transports.transport import Transport
 from consensus_opt.worker.handshake import Call
 
 Undo = Callable[[], Callable[[], object]]
-"""Is called before a collective call, and returns what takes that call back."""
+"""A function that runs before a collective call, and returns a function that undoes the call."""
 
 
 class Collectives:
-    """Runs the calls of a job with fixed workers. ``elastic/collectives.py`` has the other kind."""
+    """Runs the collective calls of a job whose workers are fixed.
+
+    An elastic job, which nodes can leave and join, uses the subclass in ``elastic/collectives.py``.
+    """
 
     @property
     def is_left_out(self) -> bool:

@@ -1,4 +1,4 @@
-"""What a worker is configured with, and no checkpoint holds: method, tensors and transports."""
+"""The configuration of a worker, which no checkpoint holds: method, tensors and transports."""
 
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -28,11 +28,12 @@ class Participants:
     """The parameters that the workers train together.
 
     Attributes:
-        x: Their buckets.
+        x: The parameters, split into buckets.
         named: The same tensors, sorted by their names.
-        is_ordered: Whether the ranks have agreed on the position of each.
+        is_ordered: Whether the ranks have agreed on the position of every parameter.
         text: The description whose hash ranks compare.
-        searched: What is searched for NaN and for writes, in that order.
+        searched: The views of the parameters that are searched for NaN and for writes of the
+            script, in the order of ``named``.
     """
 
     x: Buckets
@@ -44,7 +45,7 @@ class Participants:
 
 @dataclass
 class _Cache:
-    """What a context has found in its last look at the optimizer's parameters."""
+    """The results of a context's latest look at the optimizer's parameters."""
 
     shared: Named | None = None
     ordered: Sequence[tuple[int, Tensor]] = ()  # with their positions in the optimizer
@@ -54,16 +55,16 @@ class _Cache:
 
 @dataclass(frozen=True)
 class Context:
-    """The context of one worker, or of all stacked workers.
+    """The context of one worker, or of all stacked workers (those simulated in one process).
 
     Attributes:
-        shards: Reaches the other shards of this replica (contract C7).
+        shards: The transport to the ranks that hold the other shards of this replica (contract C7).
         guard: Is held during each collective call.
         warn_once: Gives each warning once under this method.
         join: The policy for uneven inputs, "continue" or "stop"; None outside join().
         order: The position of each parameter in a message, by name, as all ranks have agreed.
         replicated: Names of plain tensors that are identical on all shards of the replica.
-        is_elastic: Whether workers come and go; a single one then has rounds too.
+        is_elastic: Whether workers can leave and join. If so, even a single worker makes rounds.
         shards_overlap: Whether any shard of the replica ``has_replicated``.
         saves_method: Whether saved state names the method, because the job has changed it.
         is_supervised: Whether ``consensus-opt run`` keeps a common model of workers that differ.
@@ -96,7 +97,7 @@ class Context:
 
     @cached_property
     def replica_text(self) -> str:
-        """What the ranks of one worker compare; empty if a worker is one rank."""
+        """The description that all ranks of one worker must agree on; empty for a single rank."""
         if len(self.transport.levels()) == 1 and self.shards.size == 1:
             return ""
         same = {"worker": self.transport.rank, "method": repr(self.method), "join": self.join}
@@ -129,7 +130,11 @@ class Context:
         return x.nbytes if self._weight_itemsize is None else x.numel * self._weight_itemsize
 
     def trained(self, moved: Container[int]) -> list[Tensor]:
-        """Return the shared parameters that are trainable or have ``moved``, in agreed order."""
+        """Return the shared parameters that the workers train, in the order that ranks agreed on.
+
+        A parameter counts if it requires gradients, or if its position in the optimizer is in
+        ``moved``: it has trained since the last round, and may have been frozen since.
+        """
         cache = self._cache
         if (shared := self.inventory.shared()) is not cache.shared:
             names = [name for name in {**self.order, **shared} if name in shared]
@@ -138,7 +143,7 @@ class Context:
         return [p for position, p in cache.ordered if position in moved or p.requires_grad]
 
     def participants(self, moved: Container[int]) -> Participants:
-        """Return the trained parameters in buckets, which are cached until one is replaced."""
+        """Return the trained parameters in buckets; the result is cached until they change."""
         trained = self.trained(moved)
         key = list(map(id, trained)), addresses(trained)
         cache = self._cache
@@ -201,7 +206,7 @@ class Context:
     def has_replicated(self) -> bool:
         """Tell whether this shard holds a tensor that the others hold too."""
         marks = list(map(_is_sharded, self.inventory.shared().values()))
-        return not all(marks) if any(each is not None for each in marks) else bool(self.replicated)
+        return not all(marks) if any(mark is not None for mark in marks) else bool(self.replicated)
 
     def refresh(self, before_step: bool = False) -> None:
         """Invalidate the engine's and torch's caches after the parameters were written."""
@@ -233,5 +238,5 @@ class Context:
 
 def _is_sharded(tensor: Tensor) -> bool | None:
     if hasattr(tensor, "placements"):
-        return not all(each.is_replicate() for each in tensor.placements)
+        return not all(placement.is_replicate() for placement in tensor.placements)
     return getattr(tensor, "tensor_model_parallel", None)

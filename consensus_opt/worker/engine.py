@@ -1,7 +1,7 @@
-"""The interface between rounds and whatever holds the parameters.
+"""The interface between a worker and whatever holds its parameters.
 
 An :class:`Engine` provides the tensors, the learning rate and the gradient norm, and is notified
-when a round has changed the parameters. An adapter subclasses it for its framework.
+when the method has changed the parameters. An adapter subclasses it for its framework.
 """
 
 import sys
@@ -20,26 +20,26 @@ from consensus_opt.transports.transport import Transport
 
 
 class Counters(NamedTuple):
-    """An object beside the optimizer, and the names of the numbers that tell its progress."""
+    """An object that counts progress, such as a scheduler, and the names of its counters."""
 
-    owner: Any
+    owner: object
     names: list[str]
 
     @classmethod
-    def of(cls, owner: Any, names: str) -> Counters:
-        """Select those of the names, which spaces separate, that the object has."""
+    def of(cls, owner: object, names: str) -> Counters:
+        """Return the counters that ``owner`` has, out of ``names``, which spaces separate."""
         return cls(owner, [name for name in names.split() if hasattr(owner, name)])
 
 
 class Engine:
-    """A torch optimizer, or an object with its attributes, which holds the parameters themselves.
+    """The engine for a torch optimizer, or a similar object, that updates the model directly.
 
     What is in ``param_groups`` is looked up each time, never copied (contract C5): engines,
     frameworks and ``load_state_dict`` replace it.
     """
 
     _lr_cache: tuple[list[tuple[int, int]], float] = [], 0.0
-    """The versions of learning rates on a GPU, and their maximum."""
+    """The ``id`` and version of each learning rate that is a GPU tensor, and the largest rate."""
 
     def __init__(self, optimizer: Any) -> None:
         self.optimizer = optimizer
@@ -63,7 +63,7 @@ class Engine:
         """Return by ``id`` the names of parameters, as far as the engine knows them."""
         groups = (group for group in self.optimizer.param_groups if "param_names" in group)
         pairs = (zip(group["params"], group["param_names"], strict=False) for group in groups)
-        return {id(p): name for each in pairs for p, name in each}
+        return {id(p): name for of_group in pairs for p, name in of_group}
 
     def is_private(self, tensor: Tensor) -> bool:
         """Tell whether a tensor is rank-local, by the attributes that DDP and MoE set."""
@@ -76,7 +76,7 @@ class Engine:
         return [p for p in self.parameters() if p.requires_grad or can_be_averaged(p)]
 
     def weights(self) -> list[Tensor]:
-        """Return weights that the engine makes from its parameters, such as bf16 copies."""
+        """Return the weights that the engine derives from its parameters, such as bf16 copies."""
         return []
 
     def lr(self) -> float:
@@ -99,14 +99,20 @@ class Engine:
         return f"{name}={value!r}"
 
     def gradient_norm(self) -> float | None:
-        """Return the norm of the whole replica's gradients in the last step; None to measure it."""
+        """Return the gradient norm of the whole replica in the last step, if the engine knows it.
+
+        With None, the caller measures the norm itself.
+        """
         return None
 
     def watch_clipping(self) -> None:
         """Prepare :meth:`has_clipped` for the coming update."""
 
     def has_clipped(self) -> Tensor | None:
-        """Return a flag on any device if the engine itself may have clipped those gradients."""
+        """Return a tensor that tells whether the engine clipped the last step's gradients.
+
+        The tensor may be on any device. The result is None if the engine does not clip.
+        """
         return None
 
     def begin_step(self) -> bool:
@@ -115,7 +121,8 @@ class Engine:
         ``torch.distributed.checkpoint`` calls ``step()`` with zero gradients and a learning rate of
         0 on each rank whose optimizer has no state yet, to create state that it can save or load.
         """
-        self._lr_cache = Engine._lr_cache  # a CUDA graph or ``.data`` changes no version
+        # Read the rates again: a write by a CUDA graph or through ``.data`` changes no version.
+        self._lr_cache = Engine._lr_cache
         module = sys.modules.get("torch.distributed.checkpoint.state_dict")
         if module is None or self.state:
             return True
@@ -132,7 +139,10 @@ class Engine:
         return change(self.optimizer)
 
     def route(self, transport: Transport) -> Route | None:
-        """Return the gradient route, if this engine averages gradients in a way of its own."""
+        """Return the gradient route, if this engine averages gradients in a way of its own.
+
+        The route is the object that decides which ranks average their gradients.
+        """
         return None
 
     def check_method(self, method: Method) -> None:
@@ -142,12 +152,12 @@ class Engine:
         """Take note of the method, at the start and after each change."""
 
     def counters(self) -> list[Counters]:
-        """Return what identical workers have to agree on, such as the engine's own loss scale."""
+        """Return the counters that identical workers must share, such as a loss scale."""
         return []
 
     @property
     def is_current(self) -> bool:
-        """Whether the transport is that of the present workers, and no new one is to come."""
+        """Whether the transport still connects the present workers, and needs no replacement."""
         return True
 
     def new_transport(self) -> Transport | None:
@@ -155,7 +165,7 @@ class Engine:
         return None
 
     def refresh(self) -> None:
-        """Rebuild or drop what the engine derives from its parameters: they have changed."""
+        """Rebuild or drop what the engine derives from its parameters, after they were written."""
 
     def refresh_before_step(self) -> None:
         """Like :meth:`refresh`, just before an inner update that may refresh anyway."""
@@ -170,10 +180,13 @@ class ReducingEngine(Engine):
 
 
 def has_setting(optimizer: Any, prefix: str) -> bool:
-    """Tell whether a parameter group has a setting whose name begins so."""
+    """Tell whether any parameter group has a setting whose name begins with ``prefix``."""
     return any(str(key).startswith(prefix) for group in optimizer.param_groups for key in group)
 
 
 def has_second_moment(group: Mapping[str, Any]) -> bool:
-    """Tell whether a group's ``betas`` are Adam's; Lion has no eps, and two momenta."""
+    """Tell whether a parameter group has Adam's settings, and thus a second moment.
+
+    Two ``betas`` are not enough: Lion has two as well, both for its momentum, but it has no eps.
+    """
     return "eps" in group and len(group.get("betas") or ()) == 2

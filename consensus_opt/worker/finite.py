@@ -19,9 +19,10 @@ _NAN = 1 << 20
 
 @torch.no_grad()
 def count(tensors: Sequence[Tensor], searched: Sequence[Tensor]) -> int:
-    """Return the number of tensors with an infinity; one with a NaN counts ``_NAN`` times.
+    """Count the tensors that are not finite: 1 for an infinity, and ``_NAN`` for a NaN.
 
-    The tensors are only counted if the views in ``searched`` are not all finite.
+    ``searched`` are views of the tensors that are quick to test. If they are all finite, the result
+    is 0, and the tensors themselves are not read.
     """
     if not searched or norms(searched).isfinite().all():
         return 0
@@ -30,7 +31,10 @@ def count(tensors: Sequence[Tensor], searched: Sequence[Tensor]) -> int:
 
 @torch.no_grad()
 def start_count(tensors: Sequence[Tensor], searched: Sequence[Tensor]) -> Callable[[], int]:
-    """Start :func:`count` without waiting for a GPU; return what waits for it, in any thread."""
+    """Start :func:`count` without waiting for a GPU.
+
+    The returned function waits for the count and returns it. Any thread may call it.
+    """
     on_gpu = [view for view in searched if view.is_cuda and view.numel()]
     if not on_gpu:
         counted = count(tensors, searched)
@@ -49,11 +53,14 @@ def start_count(tensors: Sequence[Tensor], searched: Sequence[Tensor]) -> Callab
 def check(context: Context, headers: Mapping[int, Header], x: Buckets, all_know: bool) -> None:
     """Raise ``NotFiniteError`` if some workers have more values that are not finite than others.
 
-    It only warns where nothing is lost by going on: all workers are hit, they are simulated, or
-    the average weighs them by their loss. Unless ``all_know`` the headers, the others are told.
+    It only warns where nothing is lost by going on: if all workers are affected alike, if they are
+    simulated, or if the average weighs them by their loss.
+
+    ``headers`` are indexed by worker. ``all_know`` says that every rank has seen them, and so
+    raises by itself. Otherwise the other ranks are told through the transport.
     """
     transport = context.transport
-    counts = {m: each.not_finite for m, each in headers.items()}
+    counts = {m: header.not_finite for m, header in headers.items()}
     if not any(counts.values()):
         return
     if transport.batch:

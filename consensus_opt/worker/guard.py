@@ -21,7 +21,8 @@ _RECOVERABLE = (RankMismatchError, EndOfDataError, NotFiniteError, TypeError, Va
 class Guard:
     """Serializes the calls that go through an optimizer's transports.
 
-    Stacked workers and a single one have no peers, and may be interrupted at any time.
+    Stacked (simulated) workers and a lone worker have no peers in other processes, so they can go
+    on after an interruption.
     """
 
     def __init__(self, transport: Transport, shards: Transport) -> None:
@@ -33,7 +34,11 @@ class Guard:
 
     @contextmanager
     def hold(self) -> Iterator[None]:
-        """Hold around a collective call, without autocast; messages in flight complete first."""
+        """Return a block for one collective call, in which autocast is off.
+
+        Messages that are in flight complete first. If the block is interrupted, all later calls
+        raise ``PeerError``.
+        """
         if self.held_since is not None:
             raise RuntimeError(
                 f"the optimizer was called while rank {self._rank} is in step(), averaged(), "

@@ -1,8 +1,10 @@
 """The header that opens each collective call, and how headers are compared (contract C3).
 
 Each rank describes what must be identical everywhere: the method, and the shapes and dtypes of what
-is averaged. Its header carries hashes of that. All ranks gather all headers, so they all reach the
-same verdict; only where hashes differ do they gather the descriptions too, to name the difference.
+is averaged. Its *header* is a short row of numbers, with hashes of these descriptions, the call
+that the rank is making, and its *clock* (the number of steps so far). All ranks gather all headers,
+so they all reach the same verdict. Only if hashes differ do they gather the descriptions too, to
+name the difference.
 """
 
 import hashlib
@@ -44,7 +46,7 @@ class Call(Enum):
 
 CALLS = list(Call)
 FILE_CALLS = (Call.SAVE, Call.SAVE_MEAN, Call.LOAD)
-"""For these only the call has to match: loading may remove the other differences."""
+"""For these calls, only the call itself has to match: a load may remove the other differences."""
 _NEED_DATA = (Call.MEAN_OF, Call.ENSEMBLE, Call.SET_METHOD, *FILE_CALLS)
 """Calls that a rank cannot shadow in ``join()`` after it has run out of data."""
 _COMPARED = attrgetter("call", "fingerprint", "extra")
@@ -60,7 +62,7 @@ class Header(NamedTuple):
         extra: Hash of what the call sends beside the parameters.
         sample: Checksum of some values of parameters or gradients, for the diagnostics.
         step_time: Seconds that a step took this rank, without waiting.
-        busy_time: The same without the script's collective calls.
+        busy_time: ``step_time`` without the time in the script's own collective calls.
         not_finite: What ``finite.count`` says of the parameters; 0 if all are finite.
         replica: Hash of what must be identical on the ranks of one worker.
         is_ahead: Whether the rank has sent the round's payload without waiting for the headers.
@@ -69,10 +71,10 @@ class Header(NamedTuple):
         bits: The bits per parameter of that payload.
         is_resent: Whether this is a loaded streamed round, which is sent again before an update.
         is_launch: Whether this is a background round, which is launched after an update.
-        common_model: This and the next field are those of a ``ScriptCheck``.
+        common_model: A field of ``ScriptCheck``, as is ``discarded_passes``.
         risk: The worst ``Risk`` that the rank has found.
         frozen: A sketch of frozen weights that have changed, or 0.
-        header_seconds: This and the next fields are the ``RoundTimes`` of the round before.
+        header_seconds: This field and all later ones are the ``RoundTimes`` of the previous round.
     """
 
     fingerprint: int
@@ -111,18 +113,18 @@ class Agreement(NamedTuple):
     """The values that all ranks continue with after a handshake.
 
     Attributes:
-        call: What they are about to do; ``ENDED`` where no rank has more data.
+        call: What the ranks are about to do; ``ENDED`` if no rank has more data.
         clock: The largest clock, so that a worker that restarted from an older state catches up.
         exchanges: The exchange count of the worker with that clock.
         lr: Learning rate of the first worker that has data.
         clocks_match: Whether all workers with data had the same clock and exchange count.
         ended: The workers without more data.
         extras_match: Whether all workers send the same extra tensors with the parameters.
-        is_void: Whether some workers have sent a payload ahead that does not fit the agreement.
-        is_resent_alone: Whether it is void because only some workers have loaded a state.
+        is_void: Whether some workers have sent a payload before the headers arrived, and that
+            payload does not fit the agreement.
+        is_resent_alone: Whether the payload is void because only some workers have loaded a state.
         measurements: What streaming measures, shape ``(workers, shards, ranks of a node, k)``.
         link: The times of the round before, if the method needs them.
-        common_model: This and the next field are those of a ``ScriptCheck``.
         risk: The worst ``Risk`` that any rank has found.
     """
 
@@ -149,7 +151,7 @@ class Difference(NamedTuple):
 
 
 Description = Mapping[str, object]
-"""What must be identical on all ranks, by its name."""
+"""The values that must be identical on all ranks, by the names that an error message uses."""
 
 
 def describe(description: Description) -> str:
@@ -165,7 +167,10 @@ def fingerprint(text: str) -> int:
 
 
 def common(transports: Iterable[Transport], texts: Iterable[str]) -> list[str]:
-    """Return the texts that all ranks have: in their order if that is the same, else sorted."""
+    """Return the texts that all ranks have; collective.
+
+    If all ranks pass the same list, its order is kept. Otherwise the result is sorted.
+    """
     own = list(texts)
     for transport in transports:
         text = json.dumps(own)
@@ -194,7 +199,10 @@ def agreement(workers: Sequence[Header]) -> Agreement:
 
 
 def first_difference(headers: Sequence[Header], workers: int) -> Difference | None:
-    """Compare the headers of all ranks; that of rank r of worker m is at ``r * workers + m``."""
+    """Return the first difference between the headers of all ranks, or None if they agree.
+
+    The header of rank ``r`` of worker ``m`` is ``headers[r * workers + m]``.
+    """
     if len(set(map(_COMPARED, headers))) == 1 and all(
         len({header.replica for header in headers[m::workers]}) == 1 for m in range(workers)
     ):
@@ -226,7 +234,11 @@ def _calls_match(calls: set[Call]) -> bool:
 def explain(
     difference: Difference, headers: Sequence[Header], texts: Sequence[str]
 ) -> RankMismatchError:
-    """Return the error for a difference; ``texts`` are all ranks' descriptions behind its hash."""
+    """Return the error that explains a difference.
+
+    ``texts`` has each rank's description behind the hash that differs. It is not needed if the
+    ranks differ in their calls.
+    """
     calls = [CALLS[int(headers[rank].call)] for rank in difference.ranks]
     if difference.field == "call":
         odd = _minority(calls)

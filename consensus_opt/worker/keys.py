@@ -1,4 +1,7 @@
-"""Which parameter a saved value belongs to: ``"POSITION (SHAPE) (STRIDES) = NAME"``."""
+"""The keys that tell which parameter a saved value belongs to.
+
+A key has the form ``"POSITION (SHAPE) (STRIDES) = NAME"``. The name is missing if it is unknown.
+"""
 
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -26,14 +29,15 @@ class Keys:
         self.unknown: set[str] = set()
 
     def save_positions(self, positions: Collection[int]) -> list[str]:
-        """Return positions with the names of their parameters."""
+        """Return a key for each of these positions in the optimizer, with the parameter's name."""
         return [f"{i}{self._names.get(i, '')}" for i in sorted(positions) if i in self._held]
 
     def load_positions(self, keys: Iterable[str]) -> frozenset[int]:
-        """Return the positions that these parameters have now."""
+        """Return the present positions of the parameters that ``save_positions`` has listed."""
         return frozenset(map(self._position, keys))
 
     def save(self, values: Values) -> dict[str, Any]:
+        """Return the values by the keys of their parameters, instead of by ``id``."""
         return {self._key(i, p): values[id(p)] for i, p in self._held.items() if id(p) in values}
 
     def _key(self, position: int, parameter: Tensor) -> str:
@@ -46,7 +50,7 @@ class Keys:
         for key, value in saved.items():
             parameter = self._held.get(self._position(key))
             tuples = re.findall(r"\((.*?)\)", key)[:2]
-            shape, strides = (tuple(map(int, re.findall(r"\d+", each))) for each in tuples)
+            shape, strides = (tuple(map(int, re.findall(r"\d+", text))) for text in tuples)
             if parameter is None or local(parameter).shape != shape:
                 self.unknown.add(key)
             else:
@@ -58,7 +62,7 @@ class Keys:
 
 
 def _reordered(value: Any, strides: Sequence[int], parameter: Tensor) -> Any:
-    """Copy flat values that are in the order of ``strides`` into that of the parameter."""
+    """Copy a saved value, and convert it from the memory order ``strides`` to the parameter's."""
     if isinstance(value, dict):
         return {name: _reordered(each, strides, parameter) for name, each in value.items()}
     if not isinstance(value, Tensor):

@@ -15,6 +15,8 @@ from consensus_opt.worker.state import State
 class Monitor:
     """The receivers of one optimizer's records. They stay the same when its method changes.
 
+    A record describes one round, or one step of identical workers.
+
     Attributes:
         sinks: The script's telemetry, which gets each record.
         log: Sums the records up, and prints the summary when the optimizer is freed or Python ends.
@@ -43,9 +45,10 @@ class Monitor:
     def publish(
         self, record: RoundRecord, context: Context, x: Buckets, are_averaged: bool | None = None
     ) -> None:
-        """Count a record of the parameters x, and pass it on as the log has completed it.
+        """Add a record to the log, which completes it, and pass the result to the sinks.
 
-        ``are_averaged`` tells whether workers with local steps were found to have equal gradients.
+        ``x`` are the trained parameters. ``are_averaged`` tells whether workers with local steps
+        were found to have equal gradients, and is None if that is unknown.
         """
         in_script = (record.idle_seconds or 0.0) + context.timer.take_script_seconds()
         idle_seconds = context.timer.take_idle_seconds(x.device, record.wait_seconds)

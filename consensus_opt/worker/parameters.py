@@ -1,8 +1,9 @@
 """Matches tensors across ranks, and tracks which optimizer owns each (contract C10).
 
 A tensor is known by its name in the model, whatever the order of the optimizer. It is *shared*
-(rounds average it), *private* (rank-local, never sent), *foreign* (another ConsensusOptimizer
-averages it), or *untrained* (only the mean model averages it).
+(the method averages it), *private* (rank-local, never sent), *foreign* (another ConsensusOptimizer
+averages it), or *untrained* (it is averaged only in the mean model, the temporary average of all
+workers that a script evaluates or saves).
 
 An optimizer *announces* its parameters to all others when it is made or loaded, and in its next
 step after another one was made. So a discarded optimizer owns no parameters, whether or not it has
@@ -26,7 +27,7 @@ WRAPPERS = ("module", "_orig_mod", "_checkpoint_wrapped_module")
 """What DistributedDataParallel, torch.compile and activation checkpointing add to names."""
 _PREFIXES = re.compile(rf"\b({'|'.join(WRAPPERS)})\.")
 _LISTENERS: WeakSet[Announcer] = WeakSet()
-"""Whom to notify. Nothing is read from them, so it does not matter when one is freed."""
+"""The announcers of this process. They are only written to, so any may be freed at any time."""
 _LOCK = threading.Lock()
 
 
@@ -45,7 +46,7 @@ class Announcer:
 
     Attributes:
         foreign: By ``id``, the parameters of the models that others have announced.
-        is_announced: Whether all others know which parameters this one averages.
+        is_announced: Whether all other announcers know which parameters this announcer averages.
     """
 
     def __init__(self, models: list[nn.Module]) -> None:
@@ -102,11 +103,11 @@ class Inventory(Announcer):
         return self._shared
 
     def share_all(self) -> None:
-        """Treat no tensor as private: the transport reaches only ranks that hold the same ones."""
+        """Treat no tensor as private: the transport connects only ranks with equal parts."""
         self.has_private, self._held = False, []
 
     def keep_local(self, tensors: Iterable[Tensor]) -> None:
-        """Treat these tensors as private, in place of those of the last call."""
+        """Treat these tensors as private, instead of the tensors of the previous call."""
         self._local = {id(tensor): tensor for tensor in tensors}
         self._held = []  # so that shared() looks again
 
@@ -120,10 +121,14 @@ class Inventory(Announcer):
         return self.named(buffer for model in self.models for buffer in model.buffers())
 
     def named(self, tensors: Iterable[Tensor], private: bool = False) -> Named:
-        """Return tensors by name, ``private`` ones only if asked; unnamed ones get numbers."""
+        """Return the tensors by name. A tensor without a name gets a number.
+
+        Private tensors are left out, unless ``private`` is True.
+        """
         names, ignored = self._names(), self._private()
         found: Named = {}
-        nameless, omits_private = 0, self.has_private and not private
+        nameless = 0
+        omits_private = self.has_private and not private
         for key, tensor in {id(tensor): tensor for tensor in tensors}.items():
             if omits_private and (key in ignored or self.engine.is_private(tensor)):
                 continue
@@ -143,10 +148,14 @@ class Inventory(Announcer):
         return names
 
     def _private(self) -> set[int]:
-        """Return the models' private tensors: a copy, such as an EMA, has lost the flags."""
+        """Return the ids of the models' private tensors, beyond those that the engine recognizes.
+
+        A copy of the first model, such as an EMA, has lost the flags that mark them. So a tensor of
+        a later model is private if the first model's tensor of the same name is.
+        """
         ignored = {*self._ignored_by_ddp(), *self._local}
         tensors = ((*model.named_parameters(), *model.named_buffers()) for model in self.models)
-        found = [[(_PREFIXES.sub("", name), t) for name, t in each] for each in tensors]
+        found = [[(_PREFIXES.sub("", name), t) for name, t in of_model] for of_model in tensors]
         flagged = {n for n, t in chain(*found[:1]) if id(t) in ignored or self.engine.is_private(t)}
         return ignored | {id(tensor) for name, tensor in chain(*found[1:]) if name in flagged}
 
@@ -162,7 +171,10 @@ class Inventory(Announcer):
 
 
 def unwrapped(module: nn.Module) -> nn.Module:
-    """Return the model inside DDP, an engine or ``torch.compile``; scripts set its mode alone."""
+    """Return the model inside DDP, an engine or ``torch.compile``.
+
+    A script may call ``train()`` or ``eval()`` on this inner model alone.
+    """
     for name in WRAPPERS:
         if name in module._modules and (inner := module._modules[name]) is not None:
             return unwrapped(inner)

@@ -1,8 +1,8 @@
 """The part of a saved state that all methods have, in plain types (contract C8).
 
-Each family adds its own state under "history". The keys of the other family are there too, but
-empty, so that any method can load any state, and ``torch.distributed.checkpoint`` finds the same
-keys in every checkpoint.
+Each family of methods (identical workers, local steps) adds its own state under "history". The keys
+of the other family are there too, but empty, so that any method can load any state, and
+``torch.distributed.checkpoint`` finds the same keys in every checkpoint.
 """
 
 import json
@@ -15,7 +15,7 @@ from consensus_opt.worker.keys import Keys
 from consensus_opt.worker.state import State
 
 PEAK, PEAK_AFTER_RESET = "peak lr", "peak lr after a reset"
-"""The key of ``State.peak_lr`` is the first one if the present workers have made a round."""
+"""The keys of ``State.peak_lr``: ``PEAK`` once the present workers have made a round."""
 RESIDUALS = "residuals"
 """Only the history of identical workers has this key."""
 METHOD = "method"

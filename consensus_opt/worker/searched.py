@@ -10,11 +10,11 @@ from torch import Tensor
 from consensus_opt.transports.tensors import bits_of, norms, searched_views
 
 _SMALL = 8192
-"""On a CPU, copying this many values costs less than an operation of their own."""
+"""On a CPU, tensors of up to this many values are concatenated, to save an operation for each."""
 
 
 class Searched:
-    """The ``searched_views`` of some tensors, in ``views``."""
+    """Holds the ``searched_views`` of some tensors in ``views``, and reads them in few calls."""
 
     def __init__(self, tensors: Iterable[Tensor]) -> None:
         self.views = searched_views(tensors)
@@ -37,7 +37,11 @@ class Searched:
         return [*map(torch.cat, self._small), *self._large.values()]
 
     def checksums(self) -> Tensor:
-        """Sum the bits of each view; on a GPU the absolute values, in two launches for all."""
+        """Return one checksum for each view, to detect writes.
+
+        On a CPU it is the sum of the values' bit patterns. On a GPU it is the sum of the absolute
+        values, which takes two kernel launches for all views.
+        """
         if not self._is_on_cpu:
             return norms(self.views, 1)
         sums = np.empty(len(self.views))

@@ -8,8 +8,9 @@ class State:
     """What a checkpoint holds of one worker. It is immutable, so a copy of it stays valid.
 
     Attributes:
-        clock: The calls of ``step()`` so far; all timing counts in it.
-        rounds: The rounds so far. Identical workers count on only if an earlier method had rounds.
+        clock: The number of calls of ``step()`` so far. All schedules are counted in it.
+        rounds: The number of rounds so far. Identical workers make no rounds of their own, and
+            count on only if an earlier method of the job had some.
         peak_lr: The largest learning rate of any round. Schedules follow it, also after a change of
             the method.
         workers: The number of workers, once it is known.

@@ -1,4 +1,4 @@
-"""What a worker knows and may change of one call of ``step()``."""
+"""One call of ``step()``, as the worker sees it and may change it."""
 
 from collections.abc import Callable
 from typing import Any
@@ -13,7 +13,8 @@ class Step:
         update: The inner optimizer's ``step``; ``before_update`` may wrap it.
         has_gradients: Whether gradients are final before the update: no closure, no loss scale.
         is_applied: Whether the update changes parameters; after an overflow it does not.
-        is_compiled: Whether ``torch.compile`` traces the update, and so recompiles new settings.
+        is_compiled: Whether ``torch.compile`` traces the update. If so, a change of the optimizer's
+            settings causes a recompilation.
         rate: The factor by which the update multiplies the learning rate.
     """
 

@@ -2,10 +2,12 @@
 
 On a GPU it uses events, and reads them once the GPU has passed them, so the host never waits.
 
+A *lap* is a timed stretch of one or more steps.
+
 A step may also wait for a message outside of this package: in the script's ``synchronize()``, or in
-a collective call that queues behind the message. No event tells such a wait from computation. So
-some steps are *exposed*: they do not overlap their messages with the script's work, and then all
-waiting happens here. See ``Rounds.expose``.
+a collective call that queues behind the message. No event can distinguish such a *hidden wait* from
+computation. So some steps are *exposed*: they do not overlap their messages with the script's work,
+and then all waiting happens where it can be timed. See ``Rounds.expose``.
 """
 
 import threading
@@ -23,11 +25,17 @@ import torch
 from consensus_opt.transports.tensors import is_capturing
 
 _EXPOSED_LAPS, _OTHER_LAPS = 3, 5
-"""Medians of so many laps ignore a compilation or an evaluation."""
+"""The numbers of laps whose median is taken, so that a compilation or an evaluation is ignored."""
 _NOTICEABLE = 1.25
-"""Set: steps that differ from the exposed ones by this factor have changed, or hide a wait."""
+"""Steps that differ from the exposed ones by this factor have changed, or contain a hidden wait.
+
+The value was chosen by judgement, not tuned.
+"""
 _OFTEN, _RARELY = 16, 128
-"""Set: one in so many rounds is exposed while steps differ like that, and otherwise."""
+"""One in ``_OFTEN`` rounds is exposed while steps differ noticeably, and else one in ``_RARELY``.
+
+The values were chosen by judgement, not tuned.
+"""
 
 
 def now(device: torch.device) -> Any:
@@ -77,9 +85,9 @@ class Lap(NamedTuple):
 
     Attributes:
         clock: The clock at its end.
-        seconds: How long they took together.
-        waited: The part of that in which this package waited for messages, of any optimizer.
-        is_exposed: Whether no wait can have surfaced anywhere else.
+        seconds: How long the steps took together.
+        waited: The part of ``seconds`` in which this package waited for messages, of any optimizer.
+        is_exposed: Whether the steps were exposed, so that ``waited`` contains all their waiting.
         in_script: The part of the seconds that the script spent in its own collective calls.
     """
 
@@ -92,7 +100,7 @@ class Lap(NamedTuple):
 
     @property
     def computed(self) -> float:
-        """The rest of the time, which is only a bound on the computation unless ``is_exposed``."""
+        """The seconds without ``waited``. Unless ``is_exposed``, hidden waits may be among them."""
         return max(0.0, self.seconds - self.waited)
 
 
@@ -147,19 +155,20 @@ _LOCK = threading.Lock()
 
 def _running_laps() -> list[_Running]:
     with _LOCK:
-        return [lap for each in _STOPWATCHES if (lap := each.running) is not None]
+        return [lap for watch in _STOPWATCHES if (lap := watch.running) is not None]
 
 
 @contextmanager
 def _adding_to(sums: list[tuple[torch.device, _Waits]]) -> Iterator[None]:
     """Add the time of the block to these sums, each by the clock of its device."""
-    devices = {each for each, _ in sums if not is_capturing(each)}  # no graph can be timed
-    begun = {each: now(each) for each in devices}
+    # Work cannot be timed while a CUDA graph is captured.
+    devices = {device for device, _ in sums if not is_capturing(device)}
+    begun = {device: now(device) for device in devices}
     yield
-    spans = {each: _Span(begun[each], now(each)) for each in devices}
-    for each, waits in sums:
-        if each in spans:
-            waits.add(spans[each])
+    spans = {device: _Span(begun[device], now(device)) for device in devices}
+    for device, waits in sums:
+        if device in spans:
+            waits.add(spans[device])
 
 
 def waiting_in_script() -> AbstractContextManager[None]:
@@ -169,7 +178,7 @@ def waiting_in_script() -> AbstractContextManager[None]:
 
 
 class Computation:
-    """Tells a step's computation from the waits that hide in it, by the latest exposed steps."""
+    """Separates a step's computation from hidden waits, by comparing it with exposed steps."""
 
     def __init__(self) -> None:
         self._exposures = 0
@@ -177,7 +186,7 @@ class Computation:
         self._others: deque[Lap] = deque(maxlen=_OTHER_LAPS)
 
     def add(self, lap: Lap) -> float:
-        """Learn from a lap, and return the seconds of it that were computation at most."""
+        """Learn from a lap, and return an upper bound on its seconds of computation."""
         (self._exposed if lap.is_exposed else self._others).append(lap)
         if not self._exposed:
             return lap.computed
@@ -185,7 +194,7 @@ class Computation:
 
     @property
     def hidden_wait(self) -> float:
-        """The seconds that a typical step waits elsewhere, if that stands out from the noise."""
+        """The seconds of hidden waiting in a typical step, or 0 if noise can explain them."""
         if not self._has_changed():
             return 0.0
         excess = _typical_step(self._others) - _typical_step(self._exposed)
@@ -201,8 +210,8 @@ class Computation:
     def exposes(self, number: int) -> bool:
         """Tell whether the round of this number is to be exposed, and count it if so.
 
-        Each rank decides by its own times. An exposed round delays them all, so they choose
-        among the same few.
+        Each rank decides by its own times. An exposed round delays all ranks, so they all choose
+        among the same few round numbers.
         """
         interval = _OFTEN if self._has_changed() else _RARELY
         is_due = self._exposures < _EXPOSED_LAPS or number % interval == 0
@@ -218,11 +227,13 @@ class StepTimer:
     """Times an optimizer's steps between its rounds, and its waits for the log.
 
     Attributes:
-        given: The seconds that a loop by time has measured itself; None outside of such a loop.
+        given: The step time that ``optimizer.steps(by_time=...)`` has measured itself; None outside
+            of such a loop.
         of_workers: The ``busy`` seconds of each worker, from the last headers.
-        computation: Takes hidden waits out of the steps, if a budget depends on them.
-        is_exposure_due: Whether that needs the coming step to be exposed.
-        latest_round: Its ``TimedRound``, until the next header takes those times.
+        computation: Takes hidden waits out of the step times. It is None unless the method's budget
+            of bytes depends on those times.
+        is_exposure_due: Whether ``computation`` needs the coming step to be exposed.
+        latest_round: The ``TimedRound`` of the latest round, until the next header takes its times.
     """
 
     def __init__(self) -> None:
@@ -245,11 +256,14 @@ class StepTimer:
 
     @property
     def busy(self) -> float:
-        """The same without the script's collective calls, in which it waits for slower ranks."""
+        """The seconds of a step, without hidden waits and the script's own collective calls.
+
+        In those calls a rank waits for slower ranks, so they would conceal which rank is slow.
+        """
         return self._busy if self.given is None else self.given
 
     def start(self, clock: int, device: torch.device) -> None:
-        """Begin a lap in which this optimizer does no work on rounds."""
+        """Begin a lap. It should not include this optimizer's own work on messages."""
         self._stopwatch.start(clock, device)
 
     def stop(self, clock: int) -> None:
@@ -283,7 +297,10 @@ class StepTimer:
         return _adding_to(sums)
 
     def take_script_seconds(self) -> float:
-        """Return the waits in the script's own calls, which ``take_idle_seconds`` then omits."""
+        """Return the seconds spent in the script's own collective calls since the last call.
+
+        ``take_idle_seconds`` does not count these seconds again.
+        """
         seconds, self._script_waits = self._script_waits, 0.0
         return seconds
 

@@ -32,9 +32,9 @@ class Worker(ABC):
 
     Attributes:
         context: Its method, its transports and its parameters.
-        state: All that a checkpoint holds.
+        state: All that a checkpoint holds of the worker, such as its clock (its count of steps).
         checks: Compares the ranks before each collective call.
-        collectives: Runs each collective call; an elastic job puts its own here.
+        collectives: Runs each collective call. An elastic job replaces it with a subclass.
         monitor: Takes the records, and writes the log.
         route: Decides which ranks average their gradients.
         are_identical: Whether all workers are known to hold the same parameters and state.
@@ -111,7 +111,7 @@ class Worker(ABC):
 
     @abstractmethod
     def after_update(self, step: Step) -> None:
-        """Do what follows that update."""
+        """Do what follows the inner optimizer's update."""
 
     def advance_clock(self) -> None:
         """Count a step, without communicating."""
@@ -119,7 +119,10 @@ class Worker(ABC):
         self.monitor.log.count_step(self.state.clock)
 
     def _mark_moved(self) -> None:
-        """Note which parameters train: they are in the next average, even if frozen by then."""
+        """Note which parameters train: they are in the next average, even if frozen by then.
+
+        It also announces the parameters to the other optimizers of this process, if that is due.
+        """
         moved = self.state.moved
         found = enumerate(self.context.engine.parameters())
         new = {i for i, p in found if i not in moved and (p.requires_grad or p.grad is not None)}
@@ -160,7 +163,10 @@ class Worker(ABC):
     @property
     @abstractmethod
     def needs_own_state(self) -> bool:
-        """Whether a job resumes differently if its checkpoint lacks our entry, residuals aside."""
+        """Whether a job resumes differently from a checkpoint without the ``"consensus"`` entry.
+
+        The residuals of quantized gradients do not count here.
+        """
 
     def _resume(self, loaded: State) -> None:
         """Continue from a loaded state, with this job's world size and rank."""
@@ -179,7 +185,7 @@ class Worker(ABC):
 
     @abstractmethod
     def check_route(self, route: Route) -> None:
-        """Raise if a running job's route cannot take the setting of :meth:`route_gradients`."""
+        """Raise if the route of a running job cannot do what :meth:`route_gradients` will ask."""
 
     def take_over(self, old: Worker, is_named: bool) -> None:
         """Go on where the worker of another method has stopped, without communicating.
@@ -208,4 +214,4 @@ class Worker(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Free what is this worker's own, after another one has taken over on all ranks."""
+        """Free what only this worker uses, after a new worker has taken over on all ranks."""

@@ -33,14 +33,17 @@ class GradientSample:
             self.skips_next = False
             return
         found = (p.grad for p in parameters)
-        dense = [each for each in found if each is not None and each.layout == torch.strided]
-        rows = [in_memory_order(each).flatten() for each in dense[:: len(dense) // _TENSORS + 1]]
+        dense = [grad for grad in found if grad is not None and grad.layout == torch.strided]
+        rows = [in_memory_order(grad).flatten() for grad in dense[:: len(dense) // _TENSORS + 1]]
         parts = [row[:: len(row) // _VALUES + 1].to(rows[0].device, torch.float32) for row in rows]
         self._copy = start_copy_to_host(torch.cat(parts)) if parts else None
         self._checksum = 0
 
     def result(self) -> int:
-        """Return a checksum of 52 bits; 0 for zeros or an overflow, in which any ranks agree."""
+        """Return the sample's checksum of 52 bits, or 0 if the sample proves nothing.
+
+        That is so if it is all zeros or has overflowed: such samples agree without any averaging.
+        """
         copy, self._copy = self._copy, None
         if copy is not None and (values := copy()).any() and values.isfinite().all():
             self._checksum = int(checksum(values)) % ((1 << 52) - 1) + 1

@@ -1,7 +1,11 @@
 """The start line, the choices and the summary that rank 0 logs; they need no communication.
 
 The log takes plain values, so that it serves a DDP hook as well as an optimizer. Each optimizer has
-one. Those that train side by side share a summary, and under the prefix so do those in a row.
+its own log. Optimizers that train at the same time share a summary. Under ``consensus-opt run``
+(the *prefix*), so do optimizers that follow each other within one training.
+
+The log counts records. A record describes one round, or one step of identical workers, and "round"
+stands for both here.
 """
 
 import logging
@@ -81,25 +85,28 @@ def summarize_all() -> None:
 
 @cache
 def _summarize_at_exit(process: int) -> None:
-    """A process that multiprocessing has forked has none of its parent's finalizers."""
+    """Register the final summaries, once for each process id.
+
+    A process that multiprocessing has forked has none of its parent's finalizers.
+    """
     Finalize(None, summarize_all, exitpriority=1)
 
 
 def _summarize_ended() -> None:
     """Print the summaries to which no optimizer can add any more."""
     for logs in _by_summary():
-        if all(each._has_ended and each._training != RunLog._present_training for each in logs):
+        if all(log._has_ended and log._training != RunLog._present_training for log in logs):
             _summarize(logs)
 
 
 def _by_summary() -> list[list[RunLog]]:
     """Group the logs that share a summary. Each simulation has its own."""
     waiting = list(_UNSUMMARIZED)
-    groups = [[each] for each in waiting if each._job.rank is None]
+    groups = [[log] for log in waiting if log._job.rank is None]
     of_trainings: dict[int | None, list[RunLog]] = {}
-    for each in waiting:
-        if each._job.rank is not None:
-            of_trainings.setdefault(each._training, []).append(each)
+    for log in waiting:
+        if log._job.rank is not None:
+            of_trainings.setdefault(log._training, []).append(log)
     return [*groups, *_side_by_side(of_trainings.pop(None, [])), *of_trainings.values()]
 
 
@@ -107,49 +114,55 @@ def _side_by_side(logs: Iterable[RunLog]) -> list[list[RunLog]]:
     """Group the logs whose steps overlap in time, in the order in which they began."""
     groups: list[list[RunLog]] = []
     ended = -math.inf
-    for each in sorted(logs, key=lambda log: log._began):
-        if each._began > ended:
+    for log in sorted(logs, key=lambda log: log._began):
+        if log._began > ended:
             groups.append([])
-        groups[-1].append(each)
-        ended = max(ended, each._last_step)
+        groups[-1].append(log)
+        ended = max(ended, log._last_step)
     return groups
 
 
 def _summarize(logs: list[RunLog]) -> None:
     """Print the final summary of these logs; warn if there was no round or no mean model."""
-    logs = [each for each in logs if each in _UNSUMMARIZED]  # a garbage collection may interrupt
+    logs = [log for log in logs if log in _UNSUMMARIZED]  # a garbage collection may interrupt
     if not logs:
         return
-    for each in logs:
-        _UNSUMMARIZED.pop(each, None)
-        each._read_checks()
+    for log in logs:
+        _UNSUMMARIZED.pop(log, None)
+        log._read_checks()
     last = logs[-1]
     last._print(logging.INFO, _summary_of(logs, "ended"))
     if hasattr(sys, "last_value") and not hasattr(sys, "ps1"):  # the script has crashed
         return
-    warnings = [*each._final_warnings() for each in logs if each is last or not each.is_muted]
+    warnings = [*log._final_warnings() for log in logs if log is last or not log.is_muted]
     for text in dict.fromkeys(warnings):
         last._print(logging.WARNING, text)
 
 
 def _summary_of(logs: list[RunLog], verb: str) -> str:
-    stages = [[each._totals() for each in stage] for stage in _side_by_side(logs)]
+    stages = [[log._totals() for log in stage] for stage in _side_by_side(logs)]
     return "\nconsensus_opt: ".join(summary.lines(stages, verb))
 
 
 class RunLog:
     """Totals of this process since its first step. It outlives the optimizer, and holds no tensor.
 
-    ``bytes_sent`` counts the payload of all rounds. ``unread_checks`` has a function for each
-    comparison of identical workers that is in flight, so that the summary can still report it.
-    ``missing_mean`` returns the final warning if the script has not got the mean model.
-    ``consensus-opt run`` sets it, because its user cannot follow the usual advice.
-    It also sets ``is_muted``, which holds back the start line, and ``saved_model``, which returns
-    the summary's sentence on that model.
+    Attributes:
+        bytes_sent: The payload of all rounds.
+        unread_checks: A function for each comparison of identical workers that is in flight, so
+            that the summary can still report its result.
+        missing_mean: Returns the final warning for a script that has not got the mean model.
+            ``consensus-opt run`` sets it, because its user cannot follow the usual advice.
+        is_muted: Whether the start line is held back. ``consensus-opt run`` sets it.
+        saved_model: Returns the summary's sentence on the model that the script has saved.
+            ``consensus-opt run`` sets it too.
     """
 
     _mean_formed_at = 0.0
-    """All optimizers share this time, because a GAN's discriminator is never evaluated."""
+    """When the mean model was last formed, by any optimizer.
+
+    All logs share this time, because some models are never evaluated, like a GAN's discriminator.
+    """
     _present_training = 0
 
     def __init__(self) -> None:
@@ -161,10 +174,10 @@ class RunLog:
         self._trainer = ""
         self._job = _NOT_STARTED
         self._is_resumed = False
-        self._training: int | None = None  # its number, under the prefix
+        self._training: int | None = None  # the number of the training, under the prefix
         self._has_ended = False
         # Changes of its method.
-        self.methods: dict[str, int] = {}  # 1 for the present one, and 0 for earlier ones
+        self.methods: dict[str, int] = {}  # 1 for the present method, and 0 for earlier ones
         self.chosen: Method | None = None  # by auto()
         self.reason_for_change = ""  # if the next change is a fall back
         self._changed_at = 0.0
@@ -176,23 +189,23 @@ class RunLog:
         self._recorded_steps = 0
         self._last: RoundRecord | None = None
         self._measured: RoundRecord | None = None  # the last record with an estimated distance
-        self._controlled: RoundRecord | None = None  # the last one with a target too
+        self._controlled: RoundRecord | None = None  # the last record with a target too
         self._over_target: deque[float] = deque(maxlen=_JUDGED_ROUNDS)  # distance / target
         self._stragglers = Stragglers()
         self.unread_checks: set[Callable[[], Difference | None]] = set()
-        self._difference: Difference | None = None  # the first one
+        self._difference: Difference | None = None  # the first difference that was found
         self.missing_mean: Callable[[], str] | None = None
         self.saved_model: Callable[[], str] = str
         # Bytes.
         self.bytes_sent = 0
         self._link_bytes = 0  # all that the worker has sent up to the last step
-        self._final_bytes = 0  # and since then
-        self._probe_bytes = 0  # the part of those that auto() has sent to measure the link
+        self._final_bytes = 0  # all that it has sent since the last step
+        self._probe_bytes = 0  # the bytes that auto() has sent to measure the link
         self._ddp_bytes = 0
         self._ddp_step_bytes = 0
         self._dense_bytes = 0
-        self._sparse = 0  # of this process's sparse gradients
-        self._sparse_as_dense = 0
+        self._sparse = 0  # the size of this process's sparse gradients
+        self._sparse_as_dense = 0  # their size if they were dense
         # Gradients that the script averages beside the rounds.
         self._are_averaged = False
         self._equal_bytes = 0  # DDP's bytes in the steps whose gradients may have been equal
@@ -220,9 +233,10 @@ class RunLog:
     ) -> None:
         """Print the start line once.
 
-        ``trainer`` names the optimizer's class, or under a hook that of the DDP. ``dense_bytes`` is
-        the size of this process's gradients, if all were dense; it is needed only if the records
-        have no ``ddp_step_bytes``. A job ``is_resumed`` if there were rounds before this start.
+        ``trainer`` is the class name of the optimizer, or of the DDP wrapper if the log serves a
+        hook. ``dense_bytes`` is the size of this process's gradients, if all were dense; it is
+        needed only if the records have no ``ddp_step_bytes``. ``is_resumed`` tells whether there
+        were rounds before this start.
         """
         self._update_sizes(job, dense_bytes)
         if self._began:
@@ -242,7 +256,7 @@ class RunLog:
             self._print(logging.INFO, " ".join(filter(None, sentences)))
 
     def add_note(self, note: str) -> None:
-        """Add a sentence to the start line; once that has been printed, it is for debugging."""
+        """Add a sentence to the start line, or log it at debug level if the log has started."""
         self.start_note = f"{self.start_note} {note}".strip()
         if self._began:
             self._print(logging.DEBUG, note)
@@ -255,7 +269,10 @@ class RunLog:
         return (self.chosen or self._job.method).name
 
     def change_method(self, job: JobDescription, clock: int) -> None:
-        """Keep the totals, and forget the old method's measurements; say so if training runs."""
+        """Go on with the method of ``job``, and announce the change if training has begun.
+
+        The totals are kept, and the old method's measurements are forgotten.
+        """
         self.chosen = None
         self._news["new_method"] = as_call(job.method)
         if not self._began:
@@ -278,7 +295,10 @@ class RunLog:
         self._over_target.clear()
 
     def note_choice(self, method: Method, line: str) -> None:
-        """Print the line of ``auto()`` on another method. The next record gets it too."""
+        """Take note of a choice of ``auto()``, which ``line`` explains.
+
+        The line is printed if the chosen method is a new one. The next record always gets it.
+        """
         self._news["decision"] = line
         if method == self.chosen:
             return
@@ -301,7 +321,7 @@ class RunLog:
         self._link_bytes += sent
 
     def set_rank(self, job: JobDescription) -> None:
-        """Decide whether this process prints."""
+        """Take the job's description, whose rank decides whether this process prints."""
         self._job = job
 
     def read_check(self, find_difference: Callable[[], Difference | None]) -> None:
@@ -323,11 +343,14 @@ class RunLog:
         self._ddp_step_bytes = (n - 1) * (2 * dense + n * self._sparse) // (n * job.ranks_per_node)
 
     def note_gradients(self, parameters: Callable[[], Iterable[Tensor]]) -> None:
-        """Measure sparse gradients in every few steps: DDP all-gathers their indices and values."""
+        """Measure the sparse gradients every few steps, for the estimate of DDP's bytes.
+
+        DDP all-gathers their indices and values, instead of all-reducing a dense tensor.
+        """
         if self._steps % _SPARSE_INTERVAL == 0:
             found = [p for p in parameters() if p.grad is not None and p.grad.is_sparse]
             merged = [p.grad.coalesce() for p in found if p.grad is not None]
-            self._sparse = sum(each.indices().nbytes + each.values().nbytes for each in merged)
+            self._sparse = sum(grad.indices().nbytes + grad.values().nbytes for grad in merged)
             self._sparse_as_dense = sum(p.nbytes for p in found)
 
     def count_step(self, clock: int) -> None:
@@ -347,7 +370,11 @@ class RunLog:
 
     @property
     def _gradient_bytes(self) -> int:
-        """The bytes with which the script has averaged gradients; equal batches take none."""
+        """The bytes that the script has sent to average gradients itself.
+
+        Gradients are also equal if the workers read the same batches, which takes no bytes. So the
+        estimate is bounded by what the script's own collective calls can have sent.
+        """
         return min(self._equal_bytes, self._script_bytes)
 
     def _count_gradients(self, are_averaged: bool | None) -> int:
@@ -378,10 +405,11 @@ class RunLog:
     ) -> RoundRecord:
         """Count a round, and return its record with the job's facts, the times and DDP's bytes.
 
-        ``idle_seconds`` are the waits for this optimizer's messages, and those of the record are
-        the waits in the script's own calls. ``dense_bytes`` is as for :meth:`start`.
-        ``are_averaged`` tells whether the workers' gradients were seen to be equal, and is None if
-        that is unknown. In a loop by time, nobody waits for a slow worker.
+        ``idle_seconds`` is the time spent waiting for this optimizer's messages, whereas
+        ``record.idle_seconds`` comes in as the time spent in the script's own collective calls.
+        ``dense_bytes`` is as for :meth:`start`. ``are_averaged`` tells whether the workers'
+        gradients were seen to be equal, and is None if that is unknown. ``is_by_time`` tells that
+        slow workers skip steps (``optimizer.steps(by_time=...)``), so nobody waits for them.
         """
         counted = self._ddp_step_bytes
         self._update_sizes(job, dense_bytes)
@@ -424,9 +452,10 @@ class RunLog:
 
     def _count_waits(self, for_messages: float, in_script: float) -> float:
         """Return all waiting of this process since the last record, also for other optimizers."""
-        for other in list(_UNSUMMARIZED) if self._job.rank is not None else ():
-            if other is not self and other._job.rank is not None:
-                other._waited_for_others += for_messages
+        if self._job.rank is not None:
+            for other in list(_UNSUMMARIZED):
+                if other is not self and other._job.rank is not None:
+                    other._waited_for_others += for_messages
         waited = for_messages + in_script + self._waited_for_others
         self._waited_for_others = 0.0
         self._waited += waited
@@ -501,13 +530,13 @@ class RunLog:
         return method.keeps_workers_identical or (is_exact and not method.mix_first)
 
     def note_mean_model(self) -> None:
-        """Remember an evaluation, and log the summary so far."""
+        """Note that the mean model was formed, and log the summary so far at debug level."""
         RunLog._mean_formed_at = time.monotonic()
         if self._steps and LOG.isEnabledFor(logging.DEBUG):
             self._print(logging.DEBUG, _summary_of(self._with_companions(), "is"))
 
     def _with_companions(self) -> list[RunLog]:
-        """Return the logs of the summary that covers this one."""
+        """Return all logs that share a summary with this log, including this log."""
         return next((logs for logs in _by_summary() if self in logs), [self])
 
     def _read_checks(self) -> None:

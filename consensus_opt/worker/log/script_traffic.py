@@ -1,7 +1,7 @@
 """Bounds what the script's own collective calls have sent.
 
 Workers have equal gradients if the script averages them, but also if they read the same batches.
-Only the first takes bytes, and it takes a collective call of the script in each step.
+Only averaging sends bytes, and it needs a collective call of the script in each step.
 """
 
 import math
@@ -16,7 +16,8 @@ class ScriptTraffic:
     """Follows the script's calls from one step of an optimizer to the next.
 
     Attributes:
-        counted: The bytes of all its calls so far; None unless the prefix's patches count them.
+        counted: The bytes of all collective calls of the script so far. It is None unless the
+            patches of ``consensus-opt run`` count them.
     """
 
     counted: int | None = None
@@ -54,6 +55,6 @@ def _calls_so_far() -> int | None:
         for device in group._device_types
     )
     try:
-        return sum(each._get_sequence_number_for_group() for each in backends)
+        return sum(backend._get_sequence_number_for_group() for backend in backends)
     except RuntimeError:  # as in torch's backend for MPI
         return None

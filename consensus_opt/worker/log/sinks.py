@@ -1,4 +1,7 @@
-"""The sinks of a configuration, whose paths may depend on a rank that is not known at first."""
+"""Opens the telemetry sinks that a configuration names.
+
+A path may contain the rank, which is not known at first. So reading and opening are separate.
+"""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -11,7 +14,10 @@ _KINDS = {"jsonlines": (JsonLines, "path"), "tensorboard": (TensorBoard, "log_di
 
 
 def unopened(telemetry: Any) -> list[tuple[Any, str | None]]:
-    """Return the class and the path of each sink; one that exists already has no path."""
+    """Return the class and the path of each sink in a configuration, without opening any.
+
+    A sink that is given as a callable is returned itself, with None as its path.
+    """
     if isinstance(telemetry, list | tuple):
         return [sink for each in telemetry for sink in unopened(each)]
     if telemetry is None or callable(telemetry):
@@ -26,7 +32,10 @@ def unopened(telemetry: Any) -> list[tuple[Any, str | None]]:
 
 
 def open_sinks(telemetry: Any, rank: int) -> list[Sink]:
-    """Return this rank's sinks: each rank writes a path with ``{rank}``, and rank 0 any other."""
+    """Open this rank's sinks.
+
+    Every rank writes to a path that contains ``{rank}``. Only rank 0 writes to any other path.
+    """
     return [
         kind if path is None else kind(path.replace("{rank}", str(rank)))
         for kind, path in unopened(telemetry)

@@ -7,11 +7,11 @@ from dataclasses import replace
 from consensus_opt.worker.log.telemetry import RoundRecord
 
 _SLOW, _NOISE = 1.3, 0.005
-"""Step times are uneven if they differ by more than this factor, and by these seconds more."""
+"""A step is slow if it takes more than ``_SLOW`` times the fastest, plus ``_NOISE`` seconds."""
 _MOSTLY, _ROUNDS = 10, 12
-"""A straggler is the slowest worker in this many of the latest so many rounds."""
+"""A straggler is the slowest worker in at least ``_MOSTLY`` of the last ``_ROUNDS`` records."""
 _LEAST_COST = 1.0
-"""It has also cost these seconds."""
+"""A straggler is named only after it has cost the job this many seconds."""
 
 
 class Stragglers:
@@ -24,11 +24,15 @@ class Stragglers:
 
     @property
     def cost(self) -> float:
-        """The seconds for which the fastest worker has waited for those that were named."""
+        """The seconds that the fastest worker has waited for the stragglers named so far."""
         return sum(self._costs[worker] for worker in self._named)
 
     def add(self, worker: int, ranks: float, fastest: float, slowest: float, steps: float) -> str:
-        """Count steps in which this worker of so many ranks was the slowest; warn once of each."""
+        """Count some steps in which ``worker``, which has ``ranks`` ranks, was the slowest.
+
+        ``fastest`` and ``slowest`` are seconds per step. The result is a warning when the worker
+        first turns out to be a straggler, and empty otherwise.
+        """
         is_late = slowest > _SLOW * fastest + _NOISE
         self._latest.append(worker if is_late else None)
         self._costs[worker] += is_late * steps * (slowest - fastest)

@@ -17,28 +17,32 @@ from consensus_opt.worker.log.wording import (
 )
 
 _HEALTHY = 2.5
-"""A multiple of the target. Control itself allows up to ``BLOCKING_TARGET ** 2``, or 2.25."""
+"""The consensus distance needs no advice up to this multiple of its target.
+
+The controller itself allows up to ``BLOCKING_TARGET ** 2``, or 2.25.
+"""
 _FORWARD = 1 / 3
 """The share of a step before its backward pass, behind which DDP can hide no message."""
 _LEAST_PROBED = 10**6
-"""For fewer bytes of gradients, the probe shows the link's latency more than its speed."""
+"""With fewer bytes of gradients than this, a probe shows the link's latency more than its speed."""
 _MUCH, _LONG_ENOUGH = 0.25, 10.0
-"""Waiting for this share of the time gets advice, in a run of at least these seconds."""
+"""The summary gives advice if a run waits for ``_MUCH`` of at least ``_LONG_ENOUGH`` seconds."""
 _NOTICEABLE = 0.05
 """From this share of the time on, the script's own collective calls are named."""
 _NAMED_OPTIMIZERS = 4
 _WHOLE = 0.9
-"""An optimizer that has trained for this share of the longest one's time can stand for all."""
+"""An optimizer can stand for all if it has trained for this share of the longest training time."""
 
 
 class Sent(NamedTuple):
     """The bytes that have left a worker.
 
     Attributes:
-        seen: What the backends have counted. Those of one optimizer may be counted for another.
+        seen: The bytes that the backends have counted. One optimizer's bytes may be counted for
+            another optimizer.
         known: What the rounds, the probes and the script's averaging must have sent. No backend
             sees the replays of a CUDA graph, or a transport of the user's own.
-        presumed: The part of that which follows only from the workers' equal gradients.
+        presumed: The part of ``known`` that is only inferred from the workers' equal gradients.
         by_ddp: What DDP would have sent.
     """
 
@@ -59,7 +63,7 @@ class Totals(NamedTuple):
 
     Attributes:
         measured: Sentences on what its method has measured last.
-        advice: That on its consensus distance, if it needs any.
+        advice: The advice on its consensus distance; empty if none is needed.
         model: A sentence on the model that the script has got.
         have_differed: Whether workers that should be identical were not.
         computed: The seconds in which the slowest worker did not wait.
@@ -88,7 +92,7 @@ class Totals(NamedTuple):
 
 
 class _Times(NamedTuple):
-    """The steps of a training, their seconds, and parts of those."""
+    """The steps of a training, the seconds that they took, and what these seconds went to."""
 
     steps: int
     seconds: float
@@ -129,13 +133,17 @@ def _joined(sentences: Sequence[str]) -> str:
 
 
 def _times_of(stage: Sequence[Totals]) -> _Times:
-    """Take the shares of the first optimizer, whose records the report gets, if it lasted."""
-    longest = max(each.ended - each.began for each in stage)
-    lead = next(each for each in stage if each.ended - each.began >= _WHOLE * longest)
-    seconds = max(each.ended for each in stage) - min(each.began for each in stage)
+    """Return the times of optimizers that have trained side by side.
+
+    The shares come from the first optimizer that has trained for nearly the whole time. Usually
+    that is the very first, whose records ``consensus-opt report`` gets.
+    """
+    longest = max(totals.ended - totals.began for totals in stage)
+    lead = next(totals for totals in stage if totals.ended - totals.began >= _WHOLE * longest)
+    seconds = max(totals.ended for totals in stage) - min(totals.began for totals in stage)
     computed = min(1.0, lead.computed / (lead.ended - lead.began or 1.0))
     return _Times(
-        steps=max(each.steps for each in stage),
+        steps=max(totals.steps for totals in stage),
         seconds=seconds,
         computed=seconds * computed,
         waited=seconds * lead.wait_share,
@@ -152,10 +160,12 @@ def _ending(optimizers: Sequence[Totals], clock: int, verb: str) -> str:
         return _joined([stands, f"Its method was {only.method}.", only.measured])
     sentences = [f"Training with {len(optimizers)} optimizers {verb} at step {clock}."]
     numbered = list(enumerate(optimizers, 1))
-    for number, each in numbered if len(numbered) <= _NAMED_OPTIMIZERS else numbered[-1:]:
-        size = f" for {size_of(each.dense_bytes)} of gradients" if each.dense_bytes else ""
-        sentences.append(f"Optimizer {number}, {each.trainer}{size}, had {each.method}.")
-        sentences.append(each.measured)
+    if len(numbered) > _NAMED_OPTIMIZERS:
+        numbered = numbered[-1:]
+    for number, totals in numbered:
+        size = f" for {size_of(totals.dense_bytes)} of gradients" if totals.dense_bytes else ""
+        sentences.append(f"Optimizer {number}, {totals.trainer}{size}, had {totals.method}.")
+        sentences.append(totals.measured)
     return _joined(sentences)
 
 
@@ -201,7 +211,11 @@ def time_taken(steps: int, seconds: float, wait_share: float) -> str:
 
 
 def time_of_ddp(steps: int, computed: float, ddp_bytes: int, bandwidth: float) -> str:
-    """Estimate it from the seconds of computation, if all messages overlap the backward pass."""
+    """Return a sentence that estimates how long plain DDP would take on this link.
+
+    ``computed`` are the seconds of computation. All messages are taken to overlap the backward
+    pass.
+    """
     seconds = max(computed, _FORWARD * computed + ddp_bytes / bandwidth)
     link = f" of {speed(bandwidth)}" if ddp_bytes >= _LEAST_PROBED * steps else ""
     return f"Plain DDP would take about {duration(seconds)} on this link{link}."
@@ -211,7 +225,8 @@ def link(sent: float, of_probes: int, ddp_bytes: int) -> str:
     """Compare all bytes that have left the worker with those of DDP.
 
     A probe fills the link for a moment, so its bytes grow with the link and not with the model.
-    They stand apart, or they would be most of what a small job on a fast link sends.
+    The sentence lists them separately, or they would be most of what a small job on a fast link
+    sends.
     """
     text = f"This worker sent {size_of(sent)} in all"
     if ddp_bytes:
@@ -221,7 +236,11 @@ def link(sent: float, of_probes: int, ddp_bytes: int) -> str:
 
 
 def advice_on_distance(over_target: Sequence[float], limit: str | None) -> str:
-    """Judge the distances of some rounds, divided by their targets; a record names the limit."""
+    """Return advice if the consensus distance has stayed far above its target, or else "".
+
+    ``over_target`` has the distance divided by the target for some rounds. ``limit`` is the field
+    of that name in a record.
+    """
     if (ratio := median(over_target or [0.0])) <= _HEALTHY:
         return ""
     return (

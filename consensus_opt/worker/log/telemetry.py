@@ -1,7 +1,7 @@
-"""What each round did, and where that is written.
+"""Records of each round, or of each step of identical workers, and where they are written.
 
 A record is plain data; a sink is any callable that takes one. Records are made on every rank, from
-numbers that the round has already computed: telemetry sends no message, so ranks may choose their
+numbers that the method has already computed: telemetry sends no message, so ranks may choose their
 sinks freely (usually rank 0 writes).
 """
 
@@ -12,7 +12,6 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
 from warnings import warn
 
 
@@ -110,7 +109,7 @@ class RoundRecord:
     loss: float | None = field(default=None, compare=False)
 
 
-Sink = Callable[[RoundRecord], Any]
+Sink = Callable[[RoundRecord], object]
 """Anything that takes a record."""
 _NO_METRICS = {"step", "due_step", "rank", "ranks_per_worker", "total_steps", "time", "started"}
 

@@ -58,7 +58,7 @@ def duration(seconds: float) -> str:
 
 
 def speed(bandwidth: float) -> str:
-    """Return so many bytes per second in Mbit/s."""
+    """Format a bandwidth, which is given in bytes per second, in Mbit/s."""
     return f"{_number(8 * bandwidth / 1e6)} Mbit/s"
 
 
