@@ -1,4 +1,4 @@
-"""What the user holds: a ``torch.optim.Optimizer`` that now and then makes a round."""
+"""``ConsensusOptimizer``, the ``torch.optim.Optimizer`` that a script holds, and its parts."""
 
 from consensus_opt.optimizer.consensus_optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.mean_model.batch_norm import Recompute

@@ -10,7 +10,12 @@ from consensus_opt.transports.transport import Transport
 
 
 def check_kinds(
-    optimizer: Any, method: Any, model: Any, transport: Any, shards: Any, replica_size: Any
+    optimizer: object,
+    method: object,
+    model: object,
+    transport: object,
+    shards: object,
+    replica_size: object,
 ) -> None:
     """Raise ``TypeError`` where an argument is of the wrong kind, or does not go with another."""
     needed = ("step", "zero_grad", "param_groups", "state_dict", "load_state_dict")
@@ -41,7 +46,7 @@ def check_kinds(
         )
 
 
-def check_method(method: Any, optimizer: Any) -> None:
+def check_method(method: object, optimizer: Any) -> None:
     """Raise unless this is a ``Method`` that the optimizer can take."""
     if not isinstance(method, Method):
         raise TypeError(

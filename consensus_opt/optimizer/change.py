@@ -1,8 +1,9 @@
 """Changes the method of a running job: by ``set_method()``, by a load, or to fall back.
 
 A change makes a worker for the new method, which takes over the clock, the transports, the log and
-the gradient route of the old one. That sends no message, so a load can do it. What is collective
-follows at once in ``set_method()``, and after a load in the next step.
+the gradient route (which decides which ranks average gradients) of the old worker. That sends no
+message, so a load can do it. The collective part of the change follows at once in ``set_method()``,
+and after a load it follows in the next step.
 """
 
 from collections.abc import Callable, Sequence
@@ -10,12 +11,14 @@ from typing import Any
 from weakref import ref
 
 import torch
+from torch.amp.grad_scaler import GradScaler
 
 from consensus_opt.gradient_sync.worker import IdenticalWorker
 from consensus_opt.methods import Method
 from consensus_opt.methods.description.reading import rebuild
 from consensus_opt.methods.description.writing import are_same, describe
 from consensus_opt.migrations.descriptions import is_choice_of_first_method
+from consensus_opt.migrations.state_dicts import Saved
 from consensus_opt.optimizer.arguments import check_method
 from consensus_opt.optimizer.connection import Connection
 from consensus_opt.optimizer.grad_scaler import ScaledStep, scalers_of
@@ -35,25 +38,25 @@ from consensus_opt.worker.worker import Worker
 def worker_for(
     inventory: Inventory, method: Method, rounds: Callable[[Inventory, Method], Worker] = Rounds
 ) -> Worker:
-    """Return a worker of the method's family; ``rounds`` makes that of local steps."""
+    """Return a worker of the method's family. ``rounds`` constructs a worker with local steps."""
     if method.keeps_workers_identical:
         return IdenticalWorker(inventory, method)
     return rounds(inventory, method)
 
 
 class MethodChanges:
-    """The changes of one optimizer, and all else that depends on its method outside of the worker.
+    """Changes one optimizer's method, and updates what depends on it outside of the worker.
 
     Attributes:
         first_method: The method with which the job began, once it has another.
-        has_model: Whether the optimizer's constructor got one.
+        has_model: Whether the optimizer's constructor was given a model.
     """
 
     first_method: Method | None = None
     has_model = False
     _retired: Sequence[Worker] = ()
     """The earlier workers whose connections are still open."""
-    _scalers: Sequence[ref[Any]] | None = None
+    _scalers: Sequence[ref[GradScaler]] | None = None
     _loads: Loads | None = None
 
     def __init__(self, optimizer: Any, connection: Connection) -> None:
@@ -63,14 +66,15 @@ class MethodChanges:
         self._connection = connection
 
     def before_step(self, scaled: ScaledStep | None) -> None:
-        """Complete a change that a load has begun; collective."""
+        """Prepare a step, and complete a change of method that a load has begun; collective."""
         if self._retired:
             self.settle()
         worker = self._workers.own
         worker.route.before_step()
         are_known = self._scalers is not None and all(each() for each in self._scalers)
-        if scaled and not (are_known or worker.are_identical):  # only now do they know the wrapper
-            self._scalers = [ref(each) for each in scalers_of(self._optimizer())]
+        # A scaler can be found only during a step, when it holds state for the optimizer.
+        if scaled and not (are_known or worker.are_identical):
+            self._scalers = [ref(scaler) for scaler in scalers_of(self._optimizer())]
         if self.unite() and scaled:  # the workers may have had different scales in this pass
             scaled.skip()
 
@@ -137,7 +141,10 @@ class MethodChanges:
         return new
 
     def install(self, new: Worker, is_named: bool) -> None:
-        """Let a new worker take over, without communicating."""
+        """Replace the worker by ``new``, without communicating.
+
+        If ``is_named``, saved state names the method from now on.
+        """
         old = self._workers.own
         self.first_method = self.first_method or old.context.method
         new.take_over(old, is_named)
@@ -147,7 +154,7 @@ class MethodChanges:
         self.follow_method()
 
     def settle(self) -> None:
-        """Open the connections of the new method, and close those of the earlier; collective."""
+        """Open the new worker's connections, and close those of earlier workers; collective."""
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             torch.cuda.synchronize()  # side streams may still use what is freed here
         self._workers.own.open()
@@ -157,8 +164,8 @@ class MethodChanges:
         if self._workers.rounds is not None:
             self._workers.rounds.open_call_counter()
         transport = self._workers.context.transport
-        for each in transport, *transport.levels():
-            each.free_scratch()
+        for level in transport, *transport.levels():
+            level.free_scratch()
 
     def follow_method(self) -> None:
         """Set up what the optimizer itself does differently under its present method."""
@@ -175,10 +182,11 @@ class MethodChanges:
         if remembers_weights and self.has_model and not context.engine.weights():
             self._loads = Loads(self._optimizer(), context.inventory.models[0])
 
-    def follow_saved_method(self, saved: dict[str, Any]) -> None:
+    def follow_saved_method(self, saved: Saved) -> None:
         """Take the method that a loaded state asks for.
 
-        A state that names none is from before the first change, or of a job that made none.
+        A state that names no method was saved before the job's first change, or by a job that made
+        none. It asks for the first method.
         """
         text = saved["history"].get(METHOD)
         if text is not None and is_choice_of_first_method(text):
@@ -192,7 +200,7 @@ class MethodChanges:
             self._workers.own.configure(saves_method=text is not None)
 
     def _make_identical(self) -> None:
-        """Give all workers the mean model and moments, and all else from worker 0; collective."""
+        """Give all workers the mean weights and moments, and worker 0's other state; collective."""
         worker = self._workers.own
         self._mean_model.synchronize("average")
         context = worker.context

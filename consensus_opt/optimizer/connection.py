@@ -14,14 +14,18 @@ from consensus_opt.optimizer.views import Workers
 from consensus_opt.transports.transport import Transport
 
 _ROUNDS_OF: Any = WeakIdKeyDictionary()
-"""For each inner optimizer, "script" or "prefix" if its latest method lets the workers differ."""
+"""For each inner optimizer, who has last wrapped it with a method that lets the workers differ.
+
+The value is "script", "prefix" (for ``consensus-opt run``), or empty after any other method.
+"""
 
 
 class Connection:
-    """The transports of an optimizer; a copy of it has none until it connects.
+    """The transports of an optimizer. A copy of the optimizer has none until it connects.
 
     Attributes:
-        is_in_use: Whether a script has connected its own optimizer, to which the prefix yields.
+        is_in_use: Whether the script has connected a ConsensusOptimizer of its own in this process.
+            ``consensus-opt run`` then leaves the training to it.
         is_open: Whether this optimizer has transports.
         shards: The number of shards of its replica.
     """
@@ -79,17 +83,21 @@ class Connection:
         self.shards = worker.context.shards.size
         transport.attach(self._optimizer())
         route = find_route(self._optimizer(), transport, is_default)
-        if type(route) is not type(worker.route):  # otherwise the old one knows more
+        # A route of the same kind is kept, with what it has learned so far.
+        if type(route) is not type(worker.route):
             worker.route = route
         worker.route.transport = transport
         worker.route_gradients()
 
     def earlier_rounds(self) -> str:
-        """Return whose earlier wrapper of the inner optimizer has let the workers differ."""
+        """Tell who has wrapped the inner optimizer before, and has let the workers differ.
+
+        The result is "script", "prefix" (for ``consensus-opt run``), or empty if nobody has.
+        """
         return _ROUNDS_OF.get(self._inner, "") if isinstance(self._inner, Optimizer) else ""
 
     def note_method(self) -> None:
-        """Leave word for a later wrapper of the inner optimizer."""
+        """Record whether the workers may differ, for ``earlier_rounds`` of a later wrapper."""
         if self._workers.context.transport.size > 1 and isinstance(self._inner, Optimizer):
             owner = "script" if self._is_scripts_own else "prefix"
             _ROUNDS_OF[self._inner] = owner if self._workers.has_rounds else ""

@@ -22,6 +22,7 @@ from consensus_opt.errors import integer, seconds
 from consensus_opt.methods import Method
 from consensus_opt.methods.description.calls import as_call
 from consensus_opt.migrations import pickles
+from consensus_opt.migrations.state_dicts import Saved
 from consensus_opt.optimizer import means, state_dicts
 from consensus_opt.optimizer.arguments import check_kinds
 from consensus_opt.optimizer.change import MethodChanges, worker_for
@@ -55,21 +56,25 @@ _SETTINGS = (bool, int, float, str, Tensor, tuple, list, dict)
 
 
 class _OfInner:
-    """An attribute of the inner optimizer. Lightning looks for it without ``__getattr__``."""
+    """Forwards an attribute to the inner optimizer.
+
+    ``__getattr__`` is not enough, because Lightning bypasses it when it looks for the attribute.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name
 
-    def __get__(self, optimizer: Any, _: object) -> Any:
+    def __get__(self, optimizer: ConsensusOptimizer, _: object) -> Any:
         return getattr(optimizer._inner, self._name)
 
 
 class ConsensusOptimizer(torch.optim.Optimizer):
     """Wraps an optimizer so that its worker sends few bits to the other workers.
 
-    Under ``quantized_gradients()`` the workers average their gradients in each backward pass, and
-    stay identical. Under any other method they take local steps, and average their parameters in
-    rounds; evaluate and save their mean between ``eval()`` and ``train()``.
+    Under ``auto()``, ``quantized_gradients()`` and ``low_rank_gradients()`` the workers average
+    their gradients in each backward pass, and stay identical. Under any other method they take
+    local steps, and average their parameters in rounds; evaluate and save their mean between
+    ``eval()`` and ``train()``.
 
     All ranks construct it together, with the same method and the same model. With a single worker,
     results are bitwise identical to the inner optimizer's.
@@ -87,9 +92,10 @@ class ConsensusOptimizer(torch.optim.Optimizer):
             then reaches the same shard of the other replicas.
         total_steps: Number of steps that training will take, for methods with a schedule.
         broadcast: True starts all workers from rank 0's parameters and buffers; False keeps their
-            own. The default is like True, except that ``quantized_gradients()`` leaves alone the
-            parameters outside of DDP, and the buffers under DDP, FSDP and DeepSpeed.
-        telemetry: Called with a ``RoundRecord`` after each round; one callable or several.
+            own. The default is like True, except that methods with identical workers leave alone
+            the parameters outside of DDP, and the buffers under DDP, FSDP and DeepSpeed.
+        telemetry: Called with a ``RoundRecord`` after each round, or each step of identical
+            workers; one callable or several.
         timeout: Seconds to wait for a peer, if ``transport`` is not given. By default the job's
             own, as given to ``init_process_group``; 600 where it has none.
         engine: For adapters: finds the parameters if they are not all in ``optimizer``.
@@ -109,13 +115,15 @@ class ConsensusOptimizer(torch.optim.Optimizer):
     defaults: Any = _OfInner("defaults")
     workers: Workers
     mean_model: MeanModel
-    _is_scripts_own = True  # False if the prefix has made it, so that a DDP still gets the hook
-    _is_asked_by_dcp = False  # whether torch.distributed.checkpoint has taken its step with it
+    # False if ``consensus-opt run`` has made this optimizer, so that a DDP still gets the hook.
+    _is_scripts_own = True
+    # Whether torch.distributed.checkpoint has called step() to create the optimizer's state.
+    _is_asked_by_dcp = False
     _step_supports_amp_scaling = True
     _surround_step: Callable[[], Callable[[bool], None] | None] | None = None
-    """The prefix sets this function, which runs before a step and all of its hooks.
+    """``consensus-opt run`` sets this function, which runs before a step and all of its hooks.
 
-    It may return another one to run after them, which is told whether the step has succeeded.
+    It may return a second function, which runs after them and is told whether the step succeeded.
     """
 
     def __init__(
@@ -188,7 +196,8 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         refuse_inner_steps(self, optimizer)
         self._start = Start(self)
         inventory = Inventory(engine or Engine(optimizer), Models(models, self._start.add_models))
-        # Only a copy has no engine, and that is no member of an elastic job.
+        # Only a copy of an optimizer is set up without an engine, and a copy is never a member of
+        # an elastic job.
         workers = Workers(worker_for(inventory, method, Rounds if engine is None else find_rounds))
         vars(self).update(workers=workers, mean_model=MeanModel(optimizer, workers))
         self._connection = Connection(self, self.workers, self._is_scripts_own)
@@ -271,7 +280,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
           waiting, also for other optimizers
         - the latest ``distance``, ``target``, ``bits``, ``push``, ``radius``, ``target_radius`` and
           ``quantization_error``, if the method has them
-        - ``differed_at_step``, only if ``quantized_gradients()`` has found that its workers differ
+        - ``differed_at_step``, only if workers that should be identical were found to differ
         """
         return self._worker.monitor.log.figures()
 
@@ -344,7 +353,11 @@ class ConsensusOptimizer(torch.optim.Optimizer):
 
     @staticmethod
     def profile_hook_step(func: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap ``step`` and its hooks: they see unscaled gradients, and leave no scale (C12)."""
+        """Wrap ``step`` and its hooks, in place of torch's function of this name.
+
+        The hooks see unscaled gradients, and a step that raises does not leave the loss scale on
+        the optimizer (contract C12). Actions from ``_defer`` run after the last hook.
+        """
         hooked = torch.optim.Optimizer.profile_hook_step(func)
 
         def with_hooks(self: ConsensusOptimizer, /, *arguments: Any, **keywords: Any) -> Any:
@@ -381,7 +394,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         return step
 
     def _defer(self, action: Callable[[], None]) -> None:
-        """Run this after the present step and all of its hooks, so that it may add hooks."""
+        """Run an action after the present step and all of its hooks, so that it may add hooks."""
         vars(self).setdefault("_deferred", []).append(action)
 
     def report_loss(self, loss: float | Tensor) -> None:
@@ -397,9 +410,10 @@ class ConsensusOptimizer(torch.optim.Optimizer):
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group to the inner optimizer. Call it on all ranks.
 
-        The next round broadcasts its parameters from rank 0. ``quantized_gradients()`` has no
-        rounds, so this call broadcasts them. Under DistributedDataParallel, each rank keeps those
-        that lie outside of it, unless you have passed ``broadcast=True``.
+        The next round broadcasts its parameters from rank 0. ``auto()``, ``quantized_gradients()``
+        and ``low_rank_gradients()`` have no rounds, so this call broadcasts them. Under
+        DistributedDataParallel, each rank keeps those that lie outside of it, unless you have
+        passed ``broadcast=True``.
         """
         if "_inner" in vars(self):
             known = {id(p) for p in self._worker.context.engine.start_values()}
@@ -420,9 +434,9 @@ class ConsensusOptimizer(torch.optim.Optimizer):
     def _of_inner(self, name: str) -> Any:
         """Return a setting of the inner optimizer, or ``sync_lookahead``, which is local.
 
-        Under ``quantized_gradients()`` the backward pass communicates, so other methods are
-        forwarded too, such as those of ``ZeroRedundancyOptimizer``. Otherwise they raise, because
-        they would bypass the communication.
+        With identical workers the backward pass communicates, so the inner optimizer's other
+        functions are forwarded too, such as those of ``ZeroRedundancyOptimizer``. With local steps
+        they raise ``AttributeError``, because they would bypass the communication.
         """
         inner, hint = vars(self).get("_inner"), ""
         if not _is_own(name) and hasattr(inner, name):
@@ -480,10 +494,11 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         """Go on with another method; call it on all ranks, between two steps.
 
         A round in flight is finished first. If the new method needs identical workers, as
-        ``quantized_gradients()`` and ``diloco()`` do, they get the mean of their weights and
-        moments, and worker 0's loss scale. The state of the old method is freed. The clock, the
-        scheduler, the log and the records go on, and a checkpoint resumes with the new method.
-        With the method that is in use, the call only compares the ranks.
+        ``auto()``, ``quantized_gradients()``, ``low_rank_gradients()`` and ``diloco()`` do, they
+        get the mean of their weights and moments, and worker 0's loss scale. The state of the old
+        method is freed. The clock, the scheduler, the log and the records go on, and a checkpoint
+        resumes with the new method. With the method that is in use, the call only compares the
+        ranks.
 
         Raises:
             ValueError: On every rank and before anything has changed, if the job cannot take this
@@ -494,7 +509,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
             self._changes.set_method(method)
         self._fall_back.restart()
 
-    def follow_saved_method(self, saved: dict[str, Any]) -> None:
+    def follow_saved_method(self, saved: Saved) -> None:
         """Take the method that a loaded ``"consensus"`` entry asks for, without communicating."""
         self._changes.follow_saved_method(saved)
 
@@ -525,8 +540,9 @@ class ConsensusOptimizer(torch.optim.Optimizer):
     def averaged(self, buffers: Buffers = "average") -> Iterator[None]:
         """Swap in the mean model for a ``with`` block, and restore this worker's own afterwards.
 
-        A collective call. Changes to the mean model are undone, with a warning. Under
-        ``quantized_gradients()`` the weights are the mean already, so changes to them stay.
+        A collective call. Changes to the mean model are undone, with a warning. Under ``auto()``,
+        ``quantized_gradients()`` and ``low_rank_gradients()`` the weights are the mean already, so
+        changes to them stay.
 
         Args:
             buffers: "average" averages the floating-point buffers, "local" keeps this worker's, and
@@ -638,7 +654,9 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         if self.workers.rounds is not None:
             self.workers.rounds.round_monitor.saves.note()
         state = self.workers.with_state(self._inner.state_dict())
-        if self._is_asked_by_dcp:  # of a flattened state, it loads only the keys that a group has
+        # From a flattened state, torch.distributed.checkpoint loads only the keys that a group
+        # already has.
+        if self._is_asked_by_dcp:
             self.param_groups[0][KEY] = {}
         for post_hook in self._optimizer_state_dict_post_hooks.values():
             state = post_hook(self, state) or state
@@ -680,7 +698,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         for post_hook in self._optimizer_load_state_dict_post_hooks.values():
             post_hook(self)
 
-    def _load_own(self, saved: dict[str, Any]) -> None:
+    def _load_own(self, saved: Saved) -> None:
         self.follow_saved_method(saved)
         self._worker.load(saved)
 

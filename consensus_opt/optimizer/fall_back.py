@@ -1,4 +1,4 @@
-"""Local steps fall back on identical workers, after a step that shows a risk to accuracy."""
+"""Changes from local steps to identical workers, after a step has shown a risk to accuracy."""
 
 from collections.abc import Callable
 from functools import partial
@@ -22,8 +22,10 @@ class FallBack:
     """Changes an optimizer's method when its rounds show that local steps would cost accuracy.
 
     Attributes:
-        falls_back: ``verify``, tests and benchmarks turn it off, to study streaming where it loses.
-        on_risk: Under ``consensus-opt run``, it takes the reason and lets the whole job fall back.
+        falls_back: Whether the method may change. ``verify``, tests and benchmarks turn this off,
+            to study streaming in the cases where it loses accuracy.
+        on_risk: If set, it is called with the reason, instead of changing this optimizer alone.
+            ``consensus-opt run`` uses it to let the whole job fall back.
     """
 
     falls_back = True
@@ -34,14 +36,15 @@ class FallBack:
         self._optimizer = proxy(optimizer)
         self._workers = workers
         self._changes = changes
-        self._is_unable = False  # whether the job has turned out to take no low-rank gradients
+        # Whether the job has turned out to be unable to change to low-rank gradients.
+        self._is_unable = False
 
     def restart(self) -> None:
         """Forget what was seen under the last method."""
         self._member = None
 
     def after_step(self) -> None:
-        """Take note of a step, and defer the change that is due until its hooks have run."""
+        """Take note of a step. If a change is due, schedule it for after the step's hooks."""
         rounds = self._workers.rounds
         if rounds is None or not (self.falls_back and rounds.context.has_peers):
             return
@@ -51,7 +54,10 @@ class FallBack:
             self._optimizer._defer(partial(self._fall_back, risk, self._member))
 
     def refuse_risk(self) -> None:
-        """Raise if the job should fall back, on a rank that has no further step for that."""
+        """Raise if the job should fall back, but this rank has run out of data and takes no step.
+
+        A risk that only slows the training causes a warning instead.
+        """
         rounds = self._workers.rounds
         if self._member is not None and rounds and (risk := rounds.round_monitor.risk):
             if not risk.only_slows:
@@ -74,7 +80,10 @@ class FallBack:
         new.monitor.log.start_note = f"It takes no local steps, because {WORDING[Risk.ADALORA][0]}."
 
     def _has_to_bear(self, risk: Risk) -> bool:
-        """Tell whether this risk only slows the job, which cannot change; if so, warn once."""
+        """Tell whether the job goes on despite the risk; if so, warn once.
+
+        It goes on if the risk only slows the training, and the method cannot be changed.
+        """
         if not risk.only_slows:
             return False
         context = self._workers.context
@@ -102,8 +111,9 @@ class FallBack:
     def _successor(self, risk: Risk) -> Method:
         """Return the method to fall back on.
 
-        With the worse risks, factors either travel in 4 bits too or have not been measured. Stacked
-        workers cannot send them.
+        A risk that only slows the training leads to low-rank gradients, except for stacked workers,
+        which cannot send factors. The worse risks lead to quantized gradients: in those cases,
+        low-rank gradients would either send 4 bits too, or have not been measured.
         """
         if risk.only_slows and not self._workers.context.transport.batch:
             return recipes.low_rank_gradients()
@@ -113,8 +123,8 @@ class FallBack:
     def _fall_back(self, risk: Risk, member: Member) -> None:
         """Go on with identical workers, or raise on all ranks; collective.
 
-        It waits for a later step while ranks are in ``hvd.join()``, or after an overflow on any
-        rank, whose loss scale is yet to fall.
+        The change is put off to a later step while some ranks are in ``hvd.join()``, and after an
+        overflow on any rank, because that rank has yet to lower its loss scale.
         """
         rounds = self._workers.rounds
         if rounds is None:  # a hook of the step has changed the method already
@@ -136,7 +146,9 @@ class FallBack:
             return
         if risk in (Risk.DATA, Risk.RARE_ROWS, Risk.COMPILED_STEP):
             _shrink_second_moments(rounds)
-        if risk is Risk.FROZEN:  # the mean model lacks those that an engine with masters holds
+        # The mean model leaves out the frozen weights of an engine with master weights, so they are
+        # averaged here.
+        if risk is Risk.FROZEN:
             frozen = context.diagnostics.frozen.tensors(context.inventory)
             with context.guard.hold():
                 average_differing(context, list(frozen.values()))
@@ -169,9 +181,10 @@ class FallBack:
 
 
 def _shrink_second_moments(rounds: Rounds) -> None:
-    """Give Adam the scale of the mean gradient, if it has seen only the workers' own ones.
+    """Scale Adam's second moments down, from the workers' own gradients to their mean.
 
-    Those are far longer, and would shorten the updates for hundreds of steps.
+    The gradients of one worker are far larger than the mean gradient. Moments that have seen only
+    them would shorten the updates for hundreds of steps.
     """
     for state in rounds.context.engine.state.values():
         if isinstance(state, dict) and {"step", "exp_avg_sq"} <= state.keys():

@@ -19,7 +19,7 @@ SCALER_ATTRIBUTES = ("grad_scale", "found_inf")
 
 
 class ScaledStep(Step):
-    """What GradScaler has put on an optimizer for the duration of its ``step()``.
+    """A step under GradScaler, with the loss scale and the overflow flag of that step.
 
     GradScaler always calls ``step()`` of an optimizer that says ``_step_supports_amp_scaling``, and
     passes its loss scale and whether gradients overflowed. Gradients are unscaled here, before the
@@ -30,7 +30,7 @@ class ScaledStep(Step):
         scale: The loss scale that is still in the gradients, or None.
     """
 
-    def __init__(self, wrapper: Any, inner: Any) -> None:
+    def __init__(self, wrapper: torch.optim.Optimizer, inner: Any) -> None:
         super().__init__(self._update)
         self._inner = inner
         self.found_inf: Tensor | int | None = getattr(wrapper, "found_inf", None)
@@ -75,23 +75,27 @@ def scalers_of(wrapper: Any) -> list[GradScaler]:
     """Return the scalers that are taking a step with this optimizer; the search is slow."""
     keys = {id(wrapper), id(wrapper.inner)}  # under the prefix, a scaler knows only the inner one
     found = instances(GradScaler)
-    return [each for each in found if keys.intersection(getattr(each, "_per_optimizer_states", ()))]
+    return [
+        scaler
+        for scaler in found
+        if keys.intersection(getattr(scaler, "_per_optimizer_states", ()))
+    ]
 
 
-def forget(optimizer: Any) -> None:
+def forget(optimizer: object) -> None:
     """Delete ``grad_scale`` and ``found_inf`` from an optimizer, or the next step reuses them."""
     for name in SCALER_ATTRIBUTES:
         vars(optimizer).pop(name, None)
 
 
-def refuse_inner_steps(wrapper: Any, inner: Any) -> None:
-    """Let the inner optimizer refuse a scaler that has unscaled gradients through the wrapper."""
+def refuse_inner_steps(wrapper: torch.optim.Optimizer, inner: Any) -> None:
+    """Make ``scaler.step(inner)`` raise after ``scaler.unscale_(wrapper)``, with a step hook."""
     with suppress(AttributeError):  # not every optimizer has hooks
         inner.register_step_pre_hook(partial(_refuse, ref(wrapper)))
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
-def _refuse(found: ref[Any], inner: Any, *_: Any) -> None:
+def _refuse(found: ref[Any], inner: object, *_: object) -> None:
     wrapper = found()
     if wrapper is None or wrapper._is_stepping:
         return

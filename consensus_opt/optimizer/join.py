@@ -18,7 +18,7 @@ _OPEN = threading.local()
 
 @contextmanager
 def joined(worker: Worker, uneven: str, answer_others: Callable[[], None]) -> Iterator[None]:
-    """Run the script's loop, and then answer the workers that have more data."""
+    """Run the script's loop, and then take part in the calls of workers that have more data."""
     if uneven not in _JOIN_MODES:
         raise ValueError(
             f"uneven is {uneven!r}; it must be one of {_JOIN_MODES}; write "

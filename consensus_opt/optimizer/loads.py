@@ -41,11 +41,11 @@ class Loads:
     def remove(self) -> None:
         self._hooks.close()
 
-    def _note_state(self, _: Any) -> None:
+    def _note_state(self, _: object) -> None:
         self._has_state = True
 
-    def note(self, *_: Any) -> None:
-        """Remember the weights before the first load since a step."""
+    def note(self, *_: object) -> None:
+        """Before the first load since a step, remember the checksums of the weights."""
         if self._weights is None and self._mean_model.in_place is None:
             self._weights = self._checksums()
 
@@ -54,7 +54,7 @@ class Loads:
         self._weights = None
         self._has_state = False
 
-    def _before_step(self, optimizer: Any, *_: Any) -> None:
+    def _before_step(self, optimizer: Any, *_: object) -> None:
         if self._mean_model.in_place is not None:
             return
         if self._changed() and not self._has_state:
@@ -73,7 +73,10 @@ class Loads:
 
 
 def checksums(tensors: Iterable[Tensor], own: Mapping[int, Tensor] | None = None) -> list[int]:
-    """Return a checksum of this rank's shard of each trained tensor, or of its ``own`` copy."""
-    held = (getattr(each, "ds_tensor", each) for each in tensors if each.requires_grad)
-    values = ((own or {}).get(id(each), each) for each in held)
-    return [int(checksum(each.detach())) for each in values if each.numel()]
+    """Return a checksum of this rank's shard of each trained tensor.
+
+    If ``own`` has a copy under the ``id`` of a shard, the copy is read instead.
+    """
+    held = (getattr(tensor, "ds_tensor", tensor) for tensor in tensors if tensor.requires_grad)
+    values = ((own or {}).get(id(shard), shard) for shard in held)
+    return [int(checksum(value.detach())) for value in values if value.numel()]

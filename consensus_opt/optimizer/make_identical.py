@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.amp.grad_scaler import GradScaler
 from torch.utils._pytree import keystr, tree_leaves, tree_leaves_with_path
 
 from consensus_opt.compression.parameters.mixing import transfers
@@ -29,7 +30,7 @@ from consensus_opt.worker.handshake import common
 def make_identical(
     context: Context,
     parameters: Sequence[Tensor],
-    scalers: Sequence[Any],
+    scalers: Sequence[GradScaler],
     counters: Sequence[Counters],
 ) -> None:
     """Average the moments of these parameters, and take all other state from worker 0."""
@@ -71,25 +72,25 @@ def _broadcast_other_state(
     done = set(map(id, averaged))
     groups = context.engine.optimizer.param_groups
     settings = [value for group in groups for value in group.values()]  # a rate may be a tensor
-    tensors = distinct(each for each in (*tree_leaves(states), *settings) if torch.is_tensor(each))
-    others = [each for each in tensors if id(each) not in done and can_be_averaged(each)]
+    tensors = distinct(leaf for leaf in (*tree_leaves(states), *settings) if torch.is_tensor(leaf))
+    others = [tensor for tensor in tensors if id(tensor) not in done and can_be_averaged(tensor)]
     for level in context.transport.levels():
         broadcast(level, context.cut(others))
-    holders = [each for each in (*states, *groups) if isinstance(each, dict)]
-    own = [{k: v for k, v in each.items() if _is_numeric(v)} for each in holders]
+    holders = [holder for holder in (*states, *groups) if isinstance(holder, dict)]
+    own = [{k: v for k, v in holder.items() if _is_numeric(v)} for holder in holders]
     agreed = _of_worker_0(context, own)
     for holder, numbers in zip(holders, agreed, strict=True):
         holder.update({k: tuple(v) if isinstance(v, list) else v for k, v in numbers.items()})
 
 
-def _is_numeric(value: Any) -> bool:
+def _is_numeric(value: object) -> bool:
     """Recognize a number, or a tuple of them such as ``betas``, which a scheduler may change."""
     parts = value if isinstance(value, tuple) else (value,)
     return all(isinstance(each, int | float) for each in parts)
 
 
-def _broadcast_loss_scale(context: Context, scalers: Sequence[Any]) -> None:
-    """Give each ``GradScaler`` the scale and the growth tracker of worker 0's."""
+def _broadcast_loss_scale(context: Context, scalers: Sequence[GradScaler]) -> None:
+    """Give each ``GradScaler`` the scale and the growth tracker that it has on worker 0."""
     states = _of_worker_0(context, [scaler.state_dict() for scaler in scalers])
     for scaler, state in zip(scalers, states, strict=False):
         scaler.load_state_dict(state)
@@ -109,12 +110,12 @@ def _broadcast_counters(context: Context, counters: Sequence[Counters]) -> None:
             setattr(owner, name, value)
 
 
-def _structure(state: Any) -> list[str]:
+def _structure(state: object) -> list[str]:
     leaves = tree_leaves_with_path(state)
-    return [keystr(path) + layout(each) for path, each in leaves if isinstance(each, Tensor)]
+    return [keystr(path) + layout(leaf) for path, leaf in leaves if isinstance(leaf, Tensor)]
 
 
-def _of_worker_0(context: Context, value: Any) -> Any:
+def _of_worker_0(context: Context, value: object) -> Any:
     text = json.dumps(value, default=float)
     for level in context.transport.levels():
         text = gather_texts(level, text)[0]

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -29,7 +28,7 @@ def of_number(worker: Worker, value: float | Tensor) -> float:
     return float(rows.mean())
 
 
-def _one_number(value: Any, batch: tuple[int, ...]) -> Tensor:
+def _one_number(value: float | Tensor, batch: tuple[int, ...]) -> Tensor:
     """Return a number, or one for each stacked worker, in float64 and of shape ``batch``."""
     each = f", or {batch[0]}, one for each stacked worker" if batch else ""
     needed = f"mean_of() takes one number{each}; write optimizer.mean_of(loss.mean())"
@@ -60,7 +59,11 @@ def of_outputs(worker: Worker, outputs: Tensor) -> Tensor:
 
 @torch.no_grad()
 def distances(context: Context, tensors: Sequence[Tensor]) -> dict[int, float]:
-    """Return the exact consensus distance of each tensor by its ``id``, after a handshake."""
+    """Return the exact consensus distance of each tensor, by its ``id``.
+
+    That is the root mean square of the workers' distances from their mean. The caller holds the
+    guard, and has compared the ranks.
+    """
     check_equally_many(context.shards, len(tensors), "the exact consensus distance")
     if not tensors:
         return {}

@@ -17,12 +17,12 @@ def scheduled_steps(scheduler: Any, steps_every_batch: bool = False) -> int | No
     schedule may count epochs, and is used only with ``steps_every_batch``.
     """
     functions = getattr(scheduler, "lr_lambdas", ())  # transformers binds the length to these
-    found = [getattr(each, "keywords", {}).get("num_training_steps") for each in functions]
+    found = [getattr(function, "keywords", {}).get("num_training_steps") for function in functions]
     found += [getattr(scheduler, name, None) for name in ("total_steps", "total_num_steps")]
     if steps_every_batch:
         found.append(getattr(scheduler, "T_max", None))
         found.append(scheduler.total_iters if hasattr(scheduler, "power") else None)
-    return next((each for each in found if isinstance(each, int) and each > 0), None)
+    return next((length for length in found if isinstance(length, int) and length > 0), None)
 
 
 def progress_of_schedulers(engine: Engine) -> list[Counters]:
@@ -32,9 +32,11 @@ def progress_of_schedulers(engine: Engine) -> list[Counters]:
     """
     groups = engine.base_optimizer.param_groups
     found = [
-        each
-        for each in instances(LRScheduler)
-        if getattr(getattr(each, "optimizer", None), "param_groups", None) is groups
+        scheduler
+        for scheduler in instances(LRScheduler)
+        if getattr(getattr(scheduler, "optimizer", None), "param_groups", None) is groups
     ]
-    found.sort(key=lambda each: (type(each).__name__, getattr(each, "last_epoch", 0)))
-    return [Counters.of(each, _PROGRESS) for each in found]
+    found.sort(
+        key=lambda scheduler: (type(scheduler).__name__, getattr(scheduler, "last_epoch", 0))
+    )
+    return [Counters.of(scheduler, _PROGRESS) for scheduler in found]

@@ -1,6 +1,7 @@
 """Refuses a model that is split over ranks, where the workers would average its different parts.
 
-DDP's route refuses a DDP over some of the ranks, and ``worker/context.py`` DTensors.
+Two other kinds of split are refused elsewhere: a DDP over only some of the ranks by DDP's gradient
+route, and DTensors by ``worker/context.py``.
 """
 
 import sys
@@ -14,12 +15,12 @@ from consensus_opt.worker.worker import Worker
 
 def how_split(parameters: Iterable[Tensor]) -> str:
     """Say what shows that other ranks hold other parts of this model; empty if nothing does."""
-    held = {id(each): each for each in parameters}
-    if any(getattr(each, "tensor_model_parallel", False) for each in held.values()):
+    held = {id(p): p for p in parameters}
+    if any(getattr(p, "tensor_model_parallel", False) for p in held.values()):
         return "parameters are marked tensor_model_parallel"
     pipelining = sys.modules.get("torch.distributed.pipelining.stage")
     for stage in instances(pipelining._PipelineStageBase) if pipelining else ():
-        if stage.group_size > 1 and any(id(each) in held for each in stage.submod.parameters()):
+        if stage.group_size > 1 and any(id(p) in held for p in stage.submod.parameters()):
             return f"the model is one stage of a pipeline over {stage.group_size} ranks"
     return ""
 
@@ -40,7 +41,10 @@ def taken_for_replicas(worker: Worker) -> list[Tensor]:
 
 
 def refuse_split_model(parameters: Iterable[Tensor], transport: str = "TorchTransport") -> None:
-    """Raise ``ValueError`` if these parameters, which all ranks would average, are such a part."""
+    """Raise ``ValueError`` if these parameters are part of a model that is split over ranks.
+
+    ``transport`` is the class name that the message recommends.
+    """
     if sign := how_split(parameters):
         raise ValueError(
             f"{sign}, and all ranks would average their different parts of it. Say which ranks "

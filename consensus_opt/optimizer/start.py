@@ -23,19 +23,24 @@ _LEFT_APART = (
 
 
 class Start:
-    """The time of one optimizer before its first step."""
+    """Broadcasts the values of one optimizer and its models, up to its first step."""
 
     def __init__(self, optimizer: Any) -> None:
         self._optimizer = proxy(optimizer)
         self._is_over = False
-        # A tensor of an added model, its own values, and the checksum of those that replaced them.
+        # For each tensor of an added model that a broadcast has changed: the tensor, its earlier
+        # values, and the checksum of the broadcast values.
         self._overwritten: list[tuple[Tensor, Tensor, Tensor]] = []
 
     def run(self, earlier_rounds: str) -> None:
-        """Compare the ranks, and give them rank 0's values; collective."""
+        """Compare the ranks, and give them rank 0's values; collective.
+
+        ``earlier_rounds`` is the result of ``Connection.earlier_rounds``.
+        """
         worker: Worker = self._optimizer.workers.own
         untrained = _untrained(worker.context.engine, self._optimizer.models)
-        if earlier_rounds == "prefix":  # the script has believed in one model
+        # Under consensus-opt run the script knows of only one model, so go on from the mean.
+        if earlier_rounds == "prefix":
             worker.checks.start([])
             self._optimizer.mean_model.synchronize("average")
         is_ambiguous = earlier_rounds == "script" and worker.broadcast is Broadcast.DEFAULT
@@ -59,7 +64,7 @@ class Start:
                 self._overwritten.append((tensor, own, now))
 
     def restore_added(self) -> None:
-        """In a resumed run, give added models their own values back, unless they were written."""
+        """Undo the broadcast of added models in a resumed run, except where they were written."""
         for tensor, own, written in self._overwritten:
             if int(checksum(tensor)) == int(written):
                 overwrite(in_memory_order(tensor), own)
@@ -80,8 +85,10 @@ def _untrained(engine: Engine, models: Sequence[nn.Module]) -> list[Tensor]:
 def warn_of_lost_state(context: RoundContext, worker: int | None) -> None:
     """Warn where an optimizer was loaded before it was wrapped, and so lacks some state.
 
-    Error feedback belongs to one worker. If all have loaded the state of the same ``worker``, as
-    from a script's own checkpoint, the resume is not exact in any order. The first round shows it.
+    Error feedback belongs to one worker. If all ranks have loaded the state of the same ``worker``,
+    as from a script's own checkpoint, the resume is not exact whether the load comes before or
+    after the wrapping. So that warning waits for the first round, which shows whose state the ranks
+    have loaded.
     """
     method = context.method
     text = (

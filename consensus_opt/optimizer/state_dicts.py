@@ -9,7 +9,7 @@ import numpy as np
 from torch import Tensor
 from torch.utils._pytree import register_pytree_node, tree_map_only
 
-from consensus_opt.migrations.state_dicts import completed
+from consensus_opt.migrations.state_dicts import Saved, completed
 from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.rounds.saved_state import without_checksums
 from consensus_opt.worker.saved_state import warn_of_loss, without_tensors
@@ -21,16 +21,18 @@ _CARRIER = "compressed by"
 
 
 class Entry(dict[str, Any]):
-    """The method's state, with ``items()`` whose keys and shapes do not depend on the moment.
+    """The method's state, as a dict whose ``items()`` have the same keys at any time.
 
     ``torch.distributed.checkpoint`` loads what ``items()`` shows, and fails if a key was not saved.
-    So it shows only keys that every release always saves, and one of them carries the whole state
-    in a tuple. A tuple is saved and loaded as a whole, so no two workers' states are mixed.
+    So ``items()`` shows only keys that every release always saves, and the key ``_CARRIER`` carries
+    the whole state in a tuple. A tuple is saved and loaded as a whole, so no two workers' states
+    are mixed.
     """
 
     shard = ""  # the shard whose tensors this entry holds
     unloaded = ""  # the value under _CARRIER, until a load replaces it
-    tensors: tuple[str, ...] = ()  # a periodic method shows them too, for earlier folders
+    # Further keys of "history" that a periodic method shows, to load folders of earlier releases.
+    tensors: tuple[str, ...] = ()
 
     def shown(self) -> dict[str, Any]:
         """Return the values that ``torch.distributed.checkpoint`` loads."""
@@ -62,8 +64,11 @@ def _rebuilt(values: Iterable[Any], context: Any) -> Entry:
 register_pytree_node(Entry, lambda e: (list(e.values()), (list(e), dict(vars(e)))), _rebuilt)
 
 
-def unpacked(own: dict[str, Any], carried: dict[str, Any] | None, worker: Worker) -> dict[str, Any]:
-    """Return the method's state, also if ``torch.distributed.checkpoint`` has loaded it."""
+def unpacked(own: Saved, carried: Saved | None, worker: Worker) -> Saved:
+    """Return the method's state, also if ``torch.distributed.checkpoint`` has loaded it.
+
+    ``own`` is the entry under ``KEY``, and ``carried`` the result of :func:`take_carried`.
+    """
     value = own["history"][_CARRIER]
     if not isinstance(value, str):  # tensors of another shard would corrupt this one
         return dict(value[0] if value[1] == _shard(worker) else without_tensors(value[0]))
@@ -98,8 +103,9 @@ def with_own_state(inner: dict[str, Any], worker: Worker) -> dict[str, Any]:
 def without_entry(state: dict[str, Any]) -> dict[str, Any]:
     """Return a state dict in which only the first group carries the method's state, as text.
 
-    That is for a script under ``consensus-opt run``, which saves the workers' common model. The
-    checksums of this worker's own would make a resume take it for a write, and broadcast it.
+    This is for a script under ``consensus-opt run``, which saves the workers' common model. The
+    checksums of this worker's own weights are removed. With them, a resume would mistake the common
+    model for a write of the script, and broadcast it.
     """
     state = {name: value for name, value in state.items() if name != KEY}
     first, *others = state.get("param_groups") or [{}]
@@ -109,7 +115,7 @@ def without_entry(state: dict[str, Any]) -> dict[str, Any]:
     return state | {"param_groups": [first | {KEY: text}, *others]}
 
 
-def take_carried(optimizer: Any) -> dict[str, Any] | None:
+def take_carried(optimizer: Any) -> Saved | None:
     """Remove the method's state from the first group of a loaded optimizer, and return it."""
     text = optimizer.param_groups[0].pop(KEY, None) if optimizer.param_groups else None
     return json.loads(text) if text else None
@@ -118,13 +124,17 @@ def take_carried(optimizer: Any) -> dict[str, Any] | None:
 def restore_indices(state: dict[str, Any]) -> None:
     """Move what ``torch.distributed.checkpoint`` has put under "0" to the state of parameter 0."""
     held = state.get("state", {})
-    for index in (each for group in state.get("param_groups", ()) for each in group["params"]):
+    for index in (key for group in state.get("param_groups", ()) for key in group["params"]):
         if isinstance(index, int) and str(index) in held:
             held[index] = held.get(index, {}) | held.pop(str(index))
 
 
 def in_own_order(state: dict[str, Any], worker: Worker) -> dict[str, Any]:
-    """Reorder groups that were saved with the same names in another order: torch goes by order."""
+    """Return the state with the parameters of each group in this optimizer's order.
+
+    torch matches saved state to parameters by position. So groups that were saved with the same
+    names in another order are reordered by name.
+    """
     groups = state.get("param_groups") or [{}]
     before = json.loads(groups[0].get(KEY) or "{}").get("names", [])
     now = _names(worker)
@@ -133,14 +143,15 @@ def in_own_order(state: dict[str, Any], worker: Worker) -> dict[str, Any]:
     ordered = [dict(group) for group in groups]
     for group, old, new in zip(ordered, before, now, strict=True):
         # torch.distributed.checkpoint has put names in place of numbers, in the current order.
-        is_numbered = all(isinstance(each, int) for each in group["params"])
-        for key in group.keys() & {"params", "param_names"} if is_numbered else ():
+        if not all(isinstance(entry, int) for entry in group["params"]):
+            continue
+        for key in group.keys() & {"params", "param_names"}:
             by_name = dict(zip(old, group[key], strict=True))
             group[key] = [by_name[name] for name in new]
     return state | {"param_groups": ordered}
 
 
-def reassign(carried: dict[str, Any], worker: Worker) -> None:
+def reassign(carried: Saved, worker: Worker) -> None:
     """Give each parameter its own state, where a bare optimizer has loaded it in another order."""
     before = [*group for group in carried.get("names", [])]
     now = [*group for group in _names(worker)]

@@ -1,7 +1,8 @@
 """The loop of ``optimizer.steps()``, in which a slow worker may skip steps.
 
-With ``by_time`` all workers still reach each round at the same clock: a straggler gets there by
-skipping steps. So methods, schedules and checkpoints need no special handling.
+With ``by_time`` all workers still reach each round at the same clock (the count of steps): a
+straggler gets there by skipping steps. So methods, schedules and checkpoints need no special
+handling.
 """
 
 import time
@@ -33,10 +34,10 @@ def steps(
     """Check the arguments of ``ConsensusOptimizer.steps``, and return its iterator."""
     stop = integer(stop, "stop", "optimizer.steps(epochs * len(loader), scheduler)", minimum=0)
     every = stop if every is None else integer(every, "every", "every=100")
-    for each in stateful:
-        if not (hasattr(each, "state_dict") and hasattr(each, "load_state_dict")):
+    for item in stateful:
+        if not (hasattr(item, "state_dict") and hasattr(item, "load_state_dict")):
             raise TypeError(
-                f"steps() was given a {type(each).__name__}, and takes objects with state_dict() "
+                f"steps() was given a {type(item).__name__}, and takes objects with state_dict() "
                 "and load_state_dict(); write optimizer.steps(total_steps, scheduler, scaler)"
             )
     worker: Worker = optimizer._worker
@@ -60,7 +61,7 @@ def steps(
     return clocks
 
 
-def _epoch(scheduler: Any) -> Any:
+def _epoch(scheduler: object) -> Any:
     """Return how often a scheduler has stepped; None for other objects."""
     if isinstance(scheduler, ChainedScheduler):  # it has no last_epoch of its own
         return _epoch(scheduler._schedulers[0])
@@ -77,7 +78,8 @@ class _ByTime:
         self._seconds = seconds
         self._stop = stop
         self._every = every
-        # For each scheduler: steps in which the loop has advanced it, minus those in which not.
+        # For each scheduler: the steps in which the script has advanced it, minus the steps in
+        # which it has not. A scheduler with a positive balance is advanced in skipped steps too.
         self._schedulers = {each: 0 for each in stateful if _epoch(each) is not None}
         self._durations: deque[float] = deque(maxlen=15)
         self._skipped: set[int] = set()
@@ -108,15 +110,16 @@ class _ByTime:
     def _timed_step(self, rounds: Rounds, clock: int) -> Iterator[int]:
         before = rounds.state
         begun = time.perf_counter()
-        epochs = {each: _epoch(each) for each in self._schedulers}
+        epochs = {scheduler: _epoch(scheduler) for scheduler in self._schedulers}
         yield clock
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             torch.cuda.current_stream().synchronize()
         after = rounds.state
         if (before.rounds, before.period.last_round) == (after.rounds, after.period.last_round):
             self._durations.append(time.perf_counter() - begun)
-        for each, epoch in epochs.items() if after.clock > clock else ():
-            self._schedulers[each] += 1 if _epoch(each) > epoch else -1
+        if after.clock > clock:
+            for scheduler, epoch in epochs.items():
+                self._schedulers[scheduler] += 1 if _epoch(scheduler) > epoch else -1
 
     def _skip(self) -> None:
         self._workers.own.advance_clock()
@@ -139,7 +142,10 @@ class _ByTime:
         self._skipped = {free[i * len(free) // count] for i in range(count)}
 
     def _share(self, steps: int) -> float:
-        """Return the share of a period's steps that fits; the same on all ranks of a worker."""
+        """Return the share of a period's steps that this worker has time for.
+
+        All ranks of a worker get the same result.
+        """
         context = self._workers.context
         step_times = context.timer.of_workers
         share = 1.0

@@ -52,18 +52,18 @@ class Models(list[nn.Module]):
 
 
 class Workers:
-    """What adapters and the prefix need of an optimizer, whichever method it has at the time.
+    """What adapters and ``consensus-opt run`` need of an optimizer, whatever its method is.
 
     Attributes:
         own: This process's worker. A change of the method replaces it.
-        own_weights: Returns a block in which the model holds this worker's own weights. It does so
-            all the time, except under ``consensus-opt run``.
+        own_weights: Returns a block in which the model holds this worker's own weights. Only under
+            ``consensus-opt run`` does the model ever hold others between steps.
         after_loading: Call it on all ranks after each worker has loaded its own weights.
     """
 
     def __init__(self, own: Worker) -> None:
         self.own = own
-        self.own_weights: Callable[[], AbstractContextManager[Any]] = nullcontext
+        self.own_weights: Callable[[], AbstractContextManager[object]] = nullcontext
         self.after_loading: Callable[[], None] = lambda: None
 
     @property
@@ -117,7 +117,10 @@ class Workers:
         return self.own.collectives.atomically(call)
 
     def save_to(self, path: Path, write: Callable[[Path], object]) -> Path:
-        """Run ``write(path)`` in that way, without replacing files of an elastic job's members."""
+        """Run ``write(path)`` as :meth:`atomically` does, and return the path that was written.
+
+        A node that has left its elastic job gets another path, so the members' files are kept.
+        """
         return self.own.collectives.save_to(path, write)
 
     def handshake(self, call: Call, extra: Mapping[str, object] | None = None) -> Agreement:
@@ -143,7 +146,7 @@ class Workers:
             self.rounds.apply_pending()
 
     def expect_averaged_gradients(self) -> None:
-        """Take note that all workers have the same gradients in the next step, and rightly so."""
+        """Take note that the next step's gradients are averaged on purpose, and need no warning."""
         if self.rounds is not None:
             self.rounds.expect_averaged_gradients()
 

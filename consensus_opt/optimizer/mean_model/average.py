@@ -48,12 +48,12 @@ class MeanModel:
         has_modes: Whether the inner optimizer evaluates other weights than it trains, as a
             schedule-free one does.
         in_place: The ``buffers`` policy while the mean model is swapped in, else None.
-        around: Returns a context manager for each use of the mean model, given whether the swap is
-            permanent. An engine with master weights updates them there.
-        other_buffers: Whether the buffers that are no running statistics get their "mean", the
-            values of "rank 0", or stay "local".
-        set_aside: Returns by ``id`` this worker's own values of the tensors that hold the common
-            model of ``consensus-opt run`` at present.
+        around: Returns a context manager that surrounds each use of the mean model. Its argument
+            tells whether the swap is permanent. An engine with master weights updates them there.
+        other_buffers: What the buffers other than running statistics get: their "mean", the values
+            of "rank 0", or nothing ("local").
+        set_aside: Under ``consensus-opt run``, tensors sometimes hold the workers' common model.
+            This function returns this worker's own values of those tensors, by ``id``.
     """
 
     _may_estimate = True
@@ -65,7 +65,7 @@ class MeanModel:
         self.has_modes = all(callable(getattr(inner, mode, None)) for mode in ("train", "eval"))
         self.in_place: Buffers | None = None
         self._evaluation = ExitStack()
-        self.around: Callable[[bool], AbstractContextManager[Any]] = nullcontext
+        self.around: Callable[[bool], AbstractContextManager[object]] = nullcontext
         self.other_buffers: Literal["mean", "rank 0", "local"] = "mean"
         self.set_aside: Callable[[], Mapping[int, Tensor]] = dict
 
@@ -113,7 +113,8 @@ class MeanModel:
     def put_in_place(self, buffers: Buffers, stack: ExitStack, warns: bool = True) -> None:
         """Put the mean model in place until the stack ends, which restores all values exactly.
 
-        With ``warns``, writes that this undoes cause a warning.
+        With ``warns``, there is a warning if the script has changed the mean model by then, because
+        restoring the values discards the change.
         """
         if buffers == "average" == self.in_place:
             return  # averaging again would add rounding error
@@ -157,7 +158,10 @@ class MeanModel:
         self._worker.monitor.log.note_mean_model()
 
     def synchronize(self, buffers: Buffers, may_estimate: bool = False) -> None:
-        """Set all workers to the mean; it ``may_estimate`` that if the method allows it."""
+        """Set all workers to their mean for good.
+
+        With ``may_estimate``, a compressed exchange may estimate the mean, if the method allows it.
+        """
         self.check_absent("synchronize()")
 
         def replace() -> None:
@@ -182,7 +186,7 @@ class MeanModel:
             return self._measure()
 
     def answer(self, call: Call) -> None:
-        """In ``join()``, shadow a call of the other ranks, after its handshake."""
+        """Take part in the other ranks' call on a rank without data, after the check of headers."""
         if call is Call.AVERAGED:
             with ExitStack() as stack:
                 self._enter("average", stack, warns=False)
@@ -258,7 +262,7 @@ class MeanModel:
         return found | {f"{name} of the models": p for name, p in others if has_mean(p)}
 
     def _parameters(self, untrained: Named) -> list[Tensor]:
-        """Return the trained parameters and the others, as far as workers differ; collective."""
+        """Return the trained and the ``untrained`` tensors in which workers differ; collective."""
         levels = self._worker.context.transport.levels()
         found = [untrained[name] for name in common(levels, untrained)] if untrained else []
         return differing([*self._trained(), *found], levels, self._worker.context.shards)
@@ -280,18 +284,18 @@ class MeanModel:
                 snapshot.add([*(self._trained() if rounds else ()), *parameters])
             if rounds and parameters and may_estimate and not context.method.exact_mean:
                 estimated = write_estimates(rounds)
-                parameters = [each for each in parameters if id(each) not in estimated]
+                parameters = [p for p in parameters if id(p) not in estimated]
             self._mean(parameters, [context.transport])
             found = common_buffers(context, ranks) if buffers != "local" else []
             others = set() if self.other_buffers == "mean" else without_statistics(self.models)
             if self.other_buffers == "local":
-                found = [each for each in found if id(each) not in others]
+                found = [buffer for buffer in found if id(buffer) not in others]
             unequal = differing(found, ranks, context.shards)
             unequal = without_nan(context, unequal, ranks)
             if rounds and rounds.state.clock and not others:
                 warn_of_learning(rounds.context, unequal)
             of_worker_0 = without_mean(unequal, ranks)
-            of_worker_0 |= {id(each): each for each in unequal if id(each) in others}
+            of_worker_0 |= {id(buffer): buffer for buffer in unequal if id(buffer) in others}
             self._mean([b for b in unequal if id(b) not in of_worker_0], ranks)
             for level in ranks:
                 broadcast(level, context.cut(list(of_worker_0.values())))
@@ -310,7 +314,11 @@ class MeanModel:
 
     @torch.no_grad()
     def state_dict_of(self, model: nn.Module) -> dict[str, Any]:
-        """Return the swapped-in mean's state dict; average other optimizers' parameters in it."""
+        """Return the model's state dict while the mean model is swapped in; collective.
+
+        Parameters that another optimizer trains are not swapped, so the result has averaged copies
+        of them.
+        """
         context = self._worker.context
         state = model.state_dict()
         levels = context.transport.levels()

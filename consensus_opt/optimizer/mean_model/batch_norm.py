@@ -1,8 +1,9 @@
 """BatchNorm statistics of the mean model, from data.
 
-In training, buffers are each worker's own: nothing in a training step reads running statistics. The
-mean model needs some. The *average* over the workers is free, and close where their weights are
-close; *recomputed* ones are those of the mean model itself.
+In training, each worker has its own buffers: nothing in a training step reads running statistics.
+The mean model needs statistics, though. Their *average* over the workers costs no pass over data,
+and is accurate if the workers' weights are close. *Recomputed* statistics are those of the mean
+model itself.
 """
 
 from collections.abc import Iterable
@@ -66,7 +67,7 @@ Buffers = str | Recompute
 """``"average"``, ``"local"``, or ``Recompute(batches)``."""
 
 
-def check_buffers(buffers: Any, models: Iterable[nn.Module]) -> None:
+def check_buffers(buffers: object, models: Iterable[nn.Module]) -> None:
     """Raise ``ValueError`` if there is no such policy, or no BatchNorm layer to recompute."""
     if isinstance(buffers, Recompute):
         if not any(batch_norms(model) for model in models):

@@ -24,13 +24,14 @@ _POWER_ITERATIONS = 15
 def common_buffers(context: Context, ranks: Sequence[Transport]) -> list[Tensor]:
     """Return the floating-point buffers that all ranks have in one shape; a collective call.
 
-    The others stay each rank's own; of those that are saved with the model, a warning says so.
+    Each rank keeps its own values of the other buffers. There is a warning if one of them is saved
+    with the model.
     """
     found = context.inventory.buffers().items()
     shape = context.transport.batch
     own = {f"{n}: {layout(b, shape)}": b for n, b in found if has_mean(b)}
     matching = [own.pop(text) for text in common(ranks, own)]
-    modules = (each for model in context.inventory.models for each in model.modules() if own)
+    modules = (module for model in context.inventory.models for module in model.modules() if own)
     unsaved = {id(m._buffers.get(name)) for m in modules for name in m._non_persistent_buffers_set}
     if saved := [text for text, buffer in own.items() if id(buffer) not in unsaved]:
         context.warn_once(
@@ -56,7 +57,7 @@ def without_statistics(models: Sequence[nn.Module]) -> set[int]:
 def without_nan(
     context: Context, buffers: Sequence[Tensor], ranks: Sequence[Transport]
 ) -> list[Tensor]:
-    """Return the buffers in which no rank has NaN, and name the ranks that have; collective."""
+    """Return the buffers in which no rank has NaN, and warn of workers with NaN; collective."""
     own = [str(i) for i, buffer in enumerate(buffers) if not local(buffer).isnan().any()]
     healthy = common(ranks, own) if buffers else []
     if len(healthy) < len(buffers):
@@ -79,7 +80,7 @@ def without_mean(buffers: Sequence[Tensor], ranks: Sequence[Transport]) -> dict[
     Their mean would be invalid. The mean model takes worker 0's, as DDP would.
     """
     rows = [list(buffer) if ranks[0].batch else [local(buffer)] for buffer in buffers]
-    own = [str(i) for i, each in enumerate(rows) if all(_is_mask(b) or _is_unit(b) for b in each)]
+    own = [str(i) for i, row in enumerate(rows) if all(_is_mask(b) or _is_unit(b) for b in row)]
     return {id(buffers[i]): buffers[i] for i in map(int, common(ranks, own))} if buffers else {}
 
 

@@ -1,9 +1,10 @@
 """With ``exact_mean=False``, the mean model is formed from one compressed exchange.
 
-That is accurate while the workers are close to the compressor's reference, which a load or another
-write of the script can change. So the ranks share a sample of each tensor. They check each tensor's
-estimate against it, and a tensor that fails is left for the all-reduce in full precision. A method
-for far links first rehearses the exchange on it, to find the fewest bits that are good enough.
+The estimate is accurate while the workers are close to the compressor's reference, the weights from
+which it sends differences. A load or another write of the script can move them away. So the ranks
+share a sample of each tensor. They check each tensor's estimate against the sample, and a tensor
+that fails is left for the all-reduce in full precision. A method for far links first rehearses the
+exchange on the sample, to find the fewest bits that are good enough.
 
 A tensor fails if its estimate is further from the exact mean than the workers are, or has lost a
 zero. A script's ``synchronize()``, the measures of sharpness and nodes that join an elastic job
@@ -26,16 +27,19 @@ from consensus_opt.transports.stacked import StackedTransport
 from consensus_opt.transports.transport import Transport
 
 _SAMPLE = 256
-"""So many values of each tensor give a norm to within about 5 %."""
+"""The number of values sampled from each tensor, which gives a norm to within about 5 %."""
 _GOOD_ENOUGH = 0.5
-"""Fewer bits than the most have to leave at most this share of the workers' distance as error."""
+"""With fewer than ``MAX_BITS``, the error may be at most this share of the workers' distance."""
 _FULL_BITS = 32
 
 
 @torch.inference_mode(False)  # a loaded reference may move to the GPU here, and rounds write it
 @torch.no_grad()
 def write_estimates(worker: Rounds) -> set[int]:
-    """Write the accurate estimates to the parameters, and return the ids of those; collective."""
+    """Write the estimate of the mean to each parameter for which it is accurate; collective.
+
+    The result has the ids of the parameters that were written.
+    """
     context = worker.context
     transport = context.transport
     # Shards that hold the same tensor could get different estimates of it.
@@ -66,7 +70,7 @@ def write_estimates(worker: Rounds) -> set[int]:
 def _agreed_bits(
     transport: Transport, x: Buckets, workers: Tensor, reference: Sequence[Tensor] | None
 ) -> int:
-    """Return the most bits that a rank asks for, or 0 if one has no use for a message."""
+    """Return the most bits that any rank asks for, or 0 if any rank prefers the exact mean."""
     bits = 0
     if reference is not None:
         sizes = torch.tensor([row.shape[-1] for row in x.rows], dtype=torch.float64, device="cpu")
@@ -78,7 +82,10 @@ def _agreed_bits(
 
 
 def _cheapest_bits(workers: Tensor, reference: Tensor, sizes: Tensor) -> int:
-    """Return the bits that send the fewest bytes, with the tensors that would fail; 0 for fp32."""
+    """Return the bits per value with which the fewest bytes are sent; 0 stands for fp32.
+
+    The cost includes the tensors whose estimate would fail, and which are then sent in fp32.
+    """
     costs = {0: _FULL_BITS * float(sizes.sum())}
     for bits in range(1, MAX_BITS + 1):
         errors, distances, kept = _errors(workers, _rehearsal(workers, reference, bits))
@@ -89,7 +96,10 @@ def _cheapest_bits(workers: Tensor, reference: Tensor, sizes: Tensor) -> int:
 
 
 def _rehearsal(workers: Tensor, reference: Tensor, bits: int) -> Tensor:
-    """Return the estimate that the exchange makes of the samples, each of which is a block."""
+    """Simulate the exchange on the samples, and return its estimate of their mean.
+
+    The sample of each tensor is one block of the codec.
+    """
     stacked = StackedTransport(len(workers))
     x = Buckets([reference.flatten().repeat(len(workers), 1)], stacked.batch)
     compressor = OneBit()
@@ -102,7 +112,8 @@ def _rehearsal(workers: Tensor, reference: Tensor, bits: int) -> Tensor:
 def _errors(workers: Tensor, estimate: Tensor) -> tuple[Tensor, Tensor, Tensor]:
     """Compare the sample of an estimate with those of all workers, for each tensor.
 
-    Return the mean square of its error, the same of the workers, and whether it is accurate.
+    Return the estimate's mean squared error, the workers' mean squared distance from their mean,
+    and whether the estimate is accurate.
     """
     workers = workers.double()
     mean = workers.mean(0)

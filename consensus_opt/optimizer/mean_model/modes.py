@@ -21,7 +21,9 @@ class Modes:
 
     Attributes:
         modules: These modules, parents first.
-        written: The parameters that a change of mode may write: those of a layer, not of a model.
+        written: The parameters that a change of mode may write. If the module with its own
+            ``train()`` is a single layer, these are all its parameters; otherwise only its direct
+            ones.
     """
 
     def __init__(self, models: Sequence[nn.Module]) -> None:
@@ -35,6 +37,7 @@ class Modes:
 
     @contextmanager
     def training(self) -> Iterator[None]:
+        """Return a block in which these modules are in training mode."""
         before = self._current()
         self._set([True] * len(before))
         try:
@@ -43,7 +46,11 @@ class Modes:
             self._set(before)
 
     def restore(self, in_training: Callable[[], None], at_first: Callable[[], None]) -> None:
-        """Restore what was copied in training mode, then what was copied in the original modes."""
+        """Restore the worker's values, and the modes that the modules had at first.
+
+        ``in_training`` restores the values that were copied in training mode. Then ``at_first``
+        restores the values that were copied in the original modes.
+        """
         with self.training():
             in_training()
             self._set(self._original)
@@ -77,22 +84,25 @@ class Adapters:
         self.merged = [layer for layer, names in self._at_first.items() if names]
 
     def undo(self) -> None:
-        """With the mean's adapters, take back what the script has merged or unmerged since."""
+        """Take back the script's merges and unmerges, while the mean model is still in place."""
         self._at_last = self._current()
         self._set(self._at_first)
 
     def redo(self) -> None:
-        """With the worker's own adapters, repeat what :meth:`undo` has taken back."""
+        """Repeat what :meth:`undo` has taken back, once the worker's own adapters are in place."""
         self._set(self._at_last)
 
     def _current(self) -> dict[Any, list[str]]:
-        """Leave out the layers that ZeRO stage 3 has emptied, into which nothing can be merged."""
+        """Return the names of the merged adapters of each layer.
+
+        Layers that ZeRO stage 3 has emptied are left out, because nothing can be merged into them.
+        """
         modules = (*model.modules() for model in self._models)
         layers = (m for m in modules if "merged_adapters" in vars(m))
         whole = (m for m in layers if all(p.numel() for p in m.parameters()))
         return {layer: list(vars(layer)["merged_adapters"]) for layer in whole}
 
-    def _set(self, wanted: dict[Any, list[str]]) -> None:
+    def _set(self, wanted: dict[nn.Module, list[str]]) -> None:
         for layer, names in self._current().items():
             if wanted.get(layer, names) == names:
                 continue

@@ -7,15 +7,17 @@ import torch
 from torch import Tensor, nn
 
 from consensus_opt.optimizer.mean_model.batch_norm import Buffers, Recompute, batch_norms
+from consensus_opt.optimizer.views import Workers
 from consensus_opt.transports.raise_on_all_ranks import check_equally_many
 from consensus_opt.transports.transport import total
 
 
 def layer_sizes(optimizer: Any, normalize: bool | nn.Module, buffers: Buffers) -> list[list[int]]:
-    """Return the sizes of the layers in each parameter of a round.
+    """Return for each trained parameter the sizes of the layers that it contains.
 
-    ``normalize`` is True if each parameter is a layer, or the model whose layers lie in a single
-    one. ``buffers`` are those of the mean model.
+    ``normalize`` is True if each parameter is a layer. If a single flat parameter holds all layers,
+    as in a simulation, ``normalize`` is the model that they belong to. ``buffers`` is the mean
+    model's policy for buffers.
     """
     if any(map(batch_norms, optimizer.models)) and not isinstance(buffers, Recompute):
         raise ValueError(
@@ -47,12 +49,12 @@ def layer_sizes(optimizer: Any, normalize: bool | nn.Module, buffers: Buffers) -
     return [[width] for width in widths]
 
 
-def scaled(workers: Any, rows: Sequence[Tensor], sizes: list[list[int]]) -> list[Tensor]:
-    """Return a copy of the rows in which each layer has norm 1, or 0 as before; collective."""
+def scaled(workers: Workers, rows: Sequence[Tensor], sizes: list[list[int]]) -> list[Tensor]:
+    """Return a copy of the rows in which each layer has norm 1, unless it is zero; collective."""
     uncounted = workers.parameters().uncounted
     copies = [row.clone() for row in rows]
     views = (torch.split(row, sizes[i], -1) for i, row in enumerate(copies))
-    layers = [(i, layer) for i, each in enumerate(views) for layer in each]
+    layers = [(i, layer) for i, of_row in enumerate(views) for layer in of_row]
     squares = [v.double().square().sum(-1).cpu() * (i not in uncounted) for i, v in layers]
     check_equally_many(workers.shards, len(squares), "normalize")
     norms = total(torch.stack(squares, -1), workers.shards).sqrt()

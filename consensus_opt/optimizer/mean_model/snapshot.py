@@ -82,7 +82,10 @@ def make_writable(models: Sequence[nn.Module]) -> None:
 
 
 def _is_cache(module: nn.Module, name: str, before: Tensor | None) -> bool:
-    """Tell whether a buffer was rebuilt, and has to stay: the module may remember its length."""
+    """Tell whether a buffer is a cache that the module has rebuilt, and must not be restored.
+
+    The module may remember the length of the new cache.
+    """
     now = module._buffers.get(name)
     if now is None or before is None or now is before:
         return True

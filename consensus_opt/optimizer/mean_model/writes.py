@@ -23,7 +23,9 @@ class MeanModelWatch:
     def __init__(
         self, inventory: Inventory, modes: Modes, adapters: Adapters, *snapshots: Snapshot
     ) -> None:
-        self._inventory, self._modes, self._snapshots = inventory, modes, snapshots
+        self._inventory = inventory
+        self._modes = modes
+        self._snapshots = snapshots
         self._merged = {id(p) for layer in adapters.merged for p in layer.parameters()}
         self._before = self._checksums()
         self._buffers = {name: b.clone() for name, b in self._float_buffers().items()}
@@ -44,7 +46,10 @@ class MeanModelWatch:
             )
 
     def _changed(self) -> list[str]:
-        """Return the names of changed tensors; a script that averages equal buffers only rounds."""
+        """Return the names of the tensors that have changed.
+
+        Buffers that differ only by rounding are left out: a script may average equal buffers again.
+        """
         now = self._checksums()
         both = [key for key in now if key in self._before]
         names = [key[0] for key in both if _differs(now[key], self._before[key], key[1])]
@@ -68,13 +73,15 @@ class MeanModelWatch:
                     skipped.add(id(buffer))
         skipped -= set(map(id, self._inventory.engine.parameters()))
         skipped |= self._merged
-        found = [tensor for each in self._snapshots for tensor, _, _ in each.values.values()]
+        found = [
+            tensor for snapshot in self._snapshots for tensor, _, _ in snapshot.values.values()
+        ]
         found += [weight for weight in self._inventory.engine.weights() if weight.requires_grad]
         return [tensor for tensor in found if id(tensor) not in skipped and local(tensor).numel()]
 
     @torch.no_grad()
     def _checksums(self) -> dict[tuple[str, torch.dtype], float]:
-        """Return a checksum of each tensor; a norm where a change of mode may round its values."""
+        """Return a checksum of each tensor, or its norm if a change of mode may round it."""
         rounded = set(map(id, self._modes.written))
         found = {
             (name, t.dtype): _norm(local(t)) if id(t) in rounded else checksum(t)
