@@ -11,7 +11,7 @@ from consensus_opt.worker.keys import Values
 
 
 class Flat(NamedTuple):
-    """One contiguous buffer for each device and dtype, and views that cover them."""
+    """One contiguous buffer for each device and dtype, and the views into these buffers."""
 
     buffers: list[Tensor]
     views: list[Tensor]
@@ -29,7 +29,8 @@ class BufferStore:
         """Return the buffers of this name; new ones begin with the values of ``start``."""
         found = self._found.get(name)
         if found is None or found.owners is not start.owners:
-            known, made = self.values().get(name, {}), []
+            known = self.values().get(name, {})
+            made = []
             for owner, row in zip(start.owners, start.rows, strict=True):
                 own = known.get(id(owner))
                 made.append(torch.empty_like(row).copy_(row) if own is None else own.to(row))
@@ -38,7 +39,7 @@ class BufferStore:
         return found
 
     def copy_of(self, name: str, values: Buckets) -> Buckets:
-        """Overwrite the buffers of this name, and return them."""
+        """Copy ``values`` into the buffers of this name, and return the buffers."""
         copy = self.get(name, values)
         copy.copy_(values)
         return copy
@@ -60,17 +61,19 @@ class BufferStore:
             kind = group[0].device, group[0].dtype
             sizes.setdefault(kind, []).append(sum(map(Tensor.numel, group)))
         buffers, splits = [], {}
-        for (device, dtype), each in sizes.items():
-            key, length = (name, device, dtype), -(-sum(each) // multiple) * multiple
+        for (device, dtype), lengths in sizes.items():
+            key = name, device, dtype
+            length = -(-sum(lengths) // multiple) * multiple
             if key not in self._flat or len(self._flat[key]) < length:
                 self._flat[key] = torch.zeros(length, dtype=cast or dtype, device=device)
             buffers.append(self._flat[key][:length])
-            splits[device, dtype] = iter(torch.split(self._flat[key][: sum(each)], each))
+            splits[device, dtype] = iter(torch.split(self._flat[key][: sum(lengths)], lengths))
         firsts = (group[0] for group in groups)
         views = [next(splits[t.device, t.dtype]).view(*t.shape[:-1], -1) for t in firsts]
         return Flat(buffers, views)
 
     def values(self) -> dict[str, Values]:
+        """Return all buffers by their name, and then by the ``id`` of their parameter."""
         return self._loaded | {
             name: dict(zip(map(id, found.owners), found.tensors, strict=True))
             for name, found in self._found.items()

@@ -1,8 +1,9 @@
 """The check that opens a collective call of workers with local steps.
 
 Beside what any worker compares, its header carries what rounds need: the measurements of streaming,
-the times of the link, and what the diagnostics have found. A streamed round sends it in the
-background together with the payload; see ``streaming/ahead.py``.
+the times of the link, and what the diagnostics have found. A streamed round may go *ahead*: it
+sends its payload in the background together with the header, before the ranks have agreed. If they
+turn out to disagree, the round is *void* and is discarded. See ``streaming/ahead.py``.
 """
 
 import time
@@ -36,17 +37,17 @@ _HEAD_START = 0.002
 
 
 class RoundCheck(Check):
-    """Compares this rank's header with those of all others, without changing any state.
+    """A ``Check`` with the header fields of rounds. See that class for the other arguments.
 
     Args:
-        sends: What extensions send with each parameter.
+        sends: The tensors that the method's extensions send with each parameter.
         is_launch: Whether the round will run in the background.
         is_ahead: Whether the payload is sent without waiting for the check.
 
     Attributes:
-        part: What was sent ahead.
+        part: The part of the model that was sent ahead; empty unless ``is_ahead``.
         period: The period before the call, which a discarded round restores.
-        on_end: Sends what follows the check's last message.
+        on_end: A function that runs after the check's last message, and may send further ones.
     """
 
     _context: RoundContext
@@ -120,7 +121,7 @@ class RoundCheck(Check):
         return super()._own_row()
 
     def _gather(self, own: Tensor) -> None:
-        """Only start the gather if the payload goes ahead."""
+        """Gather the headers. If the payload goes ahead, only start; ``wait`` completes it."""
         if self._timed is not None:
             self._timed.note_header_sent()
         if not self.own.is_ahead:
@@ -161,7 +162,8 @@ class RoundCheck(Check):
             fits = agreed.extras_match and agreed.exchanges == ahead.exchanges
             if not fits or (has_state and not agreed.clocks_match):
                 return True
-        return any(len({each.not_finite for each in workers}) > 1 for workers in self._by_rank())
+        by_rank = self._by_rank()
+        return any(len({header.not_finite for header in workers}) > 1 for workers in by_rank)
 
     def _is_resent_alone(self) -> bool:
         """Tell whether some workers send a loaded round again, while others launch the next one."""
@@ -230,14 +232,15 @@ class RoundCheck(Check):
 
 
 def neighbourhood(context: RoundContext, state: RoundState) -> MixingMatrix | None:
-    """Return the round's graph, if it is enough to compare headers with the neighbours."""
+    """Return the round's graph if headers need only be compared with neighbours, or else None."""
     method = context.method
     transport = context.transport
     if method.topology is None or context.join is not None or context.shards.size > 1:
         return None
     if not (isinstance(transport, PointToPoint) and transport.local_headers):
         return None
-    sends_state = method.state in ("average", "control_variates")  # which some rank may lack
+    # Some rank may lack the optimizer state that is sent, which all ranks have to learn.
+    sends_state = method.state in ("average", "control_variates")
     needs_all = method.timing.uses_lr or method.force != Force() or sends_state or method.parts
     if needs_all or context.timer.given is not None:
         return None

@@ -45,7 +45,11 @@ class RoundOwner(Owner, Protocol):
 
 
 class Start(NamedTuple):
-    """How a round starts: ``agreed`` is provisional if the ``check`` is deferred."""
+    """The start of a round, as the ranks have agreed on it.
+
+    ``x`` are the parameters, and ``sends`` the tensors that extensions add. ``check`` is set only
+    if the check is deferred, and travels with the payload; ``agreed`` is provisional then.
+    """
 
     agreed: Agreement
     x: Buckets
@@ -66,9 +70,10 @@ class RoundChecks(Checks):
     Attributes:
         deferred: The check that was sent with the round in flight, and that round.
         counter: Counts the collective calls of a node whose ranks share their state.
-        to_broadcast: New parameters, to which the next round gives rank 0's values.
+        to_broadcast: New parameters, which the next round broadcasts from rank 0.
         has_agreed: Whether this rank's clock is known to equal the others'.
-        lead: Steps by which its next check moves all clocks on: it has loaded a later step alone.
+        lead: The number of steps by which this rank's next check moves all clocks on. It is
+            positive after this rank alone has loaded the state of a later step.
         last_call: The call of this rank's last check.
     """
 
@@ -116,7 +121,10 @@ class RoundChecks(Checks):
         return agreed
 
     def before_round(self, call: Call, at: RoundState, lr: float, may_go_ahead: bool) -> Start:
-        """Agree on the round of step ``at.clock``, for which this rank proposes ``lr``."""
+        """Agree on the round of step ``at.clock``, for which this rank proposes ``lr``.
+
+        With ``may_go_ahead`` the round will run in the background, and its check may be deferred.
+        """
         owner = self._owner
         context = owner.context
         sends = owner.sends(at)
@@ -147,7 +155,8 @@ class RoundChecks(Checks):
             named = context.inventory.named(self.to_broadcast)
             self._broadcast(distinct(named[name] for name in sorted(named)))
             self.to_broadcast = []
-            if agreed.measurements is not None and not agreed.is_void:  # they are closer now
+            # The broadcast has brought the workers closer, so they measure again.
+            if agreed.measurements is not None and not agreed.is_void:
                 again = self._compare(self._check(call, at, _sizes(at, sends), sends, lr), at)
                 agreed = agreed._replace(measurements=again.measurements)
         x.load()
@@ -207,17 +216,22 @@ class RoundChecks(Checks):
             agreed = self._result(check)
         if check.call not in FILE_CALLS:
             self._adopt(agreed, at.clock)
-            # Only a round shows whose turn it is: another worker may hold one that this one lost.
+            # Only a round shows which part is to be sent next: another worker may still hold a
+            # round that this worker has lost.
             knows_turn = agreed.call is Call.STEP or not context.method.adds_differences
             self.has_agreed = (self.has_agreed or knows_turn) and not agreed.is_void
         return agreed
 
     def _result(self, check: RoundCheck) -> Agreement:
-        """Return a check's agreement. If it raises or data has ended, ranks are out of step."""
+        """Return a check's agreement.
+
+        If the check raises, or a rank has run out of data, the ranks of a node may have made
+        different numbers of calls. The call counter is restarted then.
+        """
         is_in_step = False
         try:
             agreed = check.result()
-            is_in_step = all(CALLS[int(each.call)] is not Call.ENDED for each in check.headers)
+            is_in_step = all(CALLS[int(header.call)] is not Call.ENDED for header in check.headers)
             return agreed
         finally:
             if not is_in_step and self.counter is not None:
@@ -229,7 +243,7 @@ class RoundChecks(Checks):
         self._owner.assign(compressors=())
 
     def _after_void(self, at: RoundState, agreed: Agreement) -> RoundState:
-        """Return the state with which to meet the others, who repeat their discarded round."""
+        """Return the state for the next check, in which the others repeat their void round."""
         self._owner.collectives.commit(lambda: None, background=False)
         at = replace(at, clock=agreed.clock, exchanges=agreed.exchanges)
         return replace(at, steering=self._owner.state.steering, compressors=(), has_arrived=False)
@@ -246,6 +260,6 @@ class RoundChecks(Checks):
 
 
 def _sizes(at: RoundState, sends: Sends) -> str:
-    """Describe the state that decides on the lengths of a round's messages."""
+    """Describe the state that determines the lengths of a round's messages, for the header."""
     in_flight = at.model_compressor.in_flight() if at.model_compressor else []
     return str([at.has_arrived, *map(len, [at.compressors, *sends]), *at.steering, in_flight])

@@ -9,14 +9,14 @@ from consensus_opt.worker.handshake import Call
 
 
 class RoundCollectives(Collectives):
-    """Runs the rounds of a job with fixed workers. An elastic job overrides each of these."""
+    """Runs the rounds of a job with fixed workers. An elastic job overrides every method here."""
 
     def run_round(self, run: Callable[[], Call], clock: int, background: bool) -> Call:
         """Run or launch a round; an elastic job rolls it back and repeats it after a failure."""
         return run()
 
     def after_payload(self) -> None:
-        """Run last in the thread of a streamed round; an elastic job sends its vote here."""
+        """Run as the last action of a streamed round's thread; an elastic job votes here."""
 
     def commit(self, wait: Callable[[], None], background: bool) -> None:
         """Wait for a round's messages; an elastic job then votes on whether the round counts."""

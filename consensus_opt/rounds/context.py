@@ -35,7 +35,7 @@ class RoundContext(Context):
 
     @cached_property
     def times_link(self) -> bool:
-        """Whether the method needs to know its link; stacked workers have none."""
+        """Whether the method needs timings of its link. Stacked workers have no link."""
         return self.method.follows_link and not self.transport.batch
 
     def participants(self, moved: Container[int]) -> RoundParticipants:

@@ -15,7 +15,7 @@ def computes_mean(method: Method) -> bool:
 
 
 class Mean(NamedTuple):
-    """The parameters of a round, and their mean as one vector for each."""
+    """The parameters of a round, and the workers' mean of each parameter as a flat tensor."""
 
     parameters: Buckets
     rows: list[Tensor]
@@ -41,6 +41,9 @@ class LatestMean:
         return self._store.get("mean", x) if computes_mean(method) else None
 
     def take(self) -> Mean | None:
-        """Return the mean if a round has ended since the last call; the next overwrites it."""
+        """Return the mean if a round has ended since the last call, or else None.
+
+        The next round overwrites the returned tensors.
+        """
         mean, self.unread = self.unread, None
         return mean

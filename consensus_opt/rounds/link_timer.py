@@ -18,7 +18,7 @@ from consensus_opt.worker.step_timer import now
 class TimedRound:
     """The moments of one round, each noted by the thread in which it happens.
 
-    It ``is_ahead`` if the payload travels beside the header, and not after it.
+    ``is_ahead`` tells whether the payload travels at the same time as the header, and not after it.
     """
 
     def __init__(self, transport: Transport, is_ahead: bool) -> None:
@@ -48,7 +48,11 @@ class TimedRound:
             self._events = [now(device)]
 
     def note_arrival(self, phases: int, overlaps: bool) -> None:
-        """Take note that the payload is complete, after so many messages in a row."""
+        """Take note that the payload has arrived.
+
+        ``phases`` is the number of its messages that had to follow each other. ``overlaps`` tells
+        whether they could move while the step computed.
+        """
         sent, waited = self._transport.traffic()
         sent_before, waited_before = self._traffic_before
         seconds = perf_counter() - (self._header_arrived if self._is_ahead else self._launched)

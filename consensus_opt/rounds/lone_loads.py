@@ -39,7 +39,11 @@ class LoneLoads:
         self._replaced: Replaced | None = None
 
     def open_counter(self, context: RoundContext, state: RoundState) -> None:
-        """This follows a check at the start, whose clock ranks that have not loaded adopt."""
+        """Start to count the node's collective calls, if its ranks share their state.
+
+        This follows the check at the start, in which ranks that have not loaded adopt the loaded
+        clock. So the state that is kept for taking the load back adopts that clock too.
+        """
         if (replaced := self._replaced) is not None:
             adopted = {name: getattr(state, name) for name in ("clock", "exchanges", "period")}
             self._replaced = replaced._replace(state=replace(replaced.state, **adopted))
@@ -70,7 +74,10 @@ class LoneLoads:
             )
 
     def enter_call(self, context: RoundContext, state: RoundState) -> Replaced | None:
-        """Count a collective call; return what has to come back, if this rank has loaded alone."""
+        """Count a collective call, and decide whether a load or a reset before it counts.
+
+        If not all ranks of the node have made it, return what has to be restored; otherwise None.
+        """
         replaced = self._replaced
         self._replaced = None
         if (counter := self._checks.counter) is None:
@@ -81,7 +88,10 @@ class LoneLoads:
         return None if counter.do_all_ask() and _has_turn_of_node(context, state) else replaced
 
     def take_back(self, context: RoundContext, replaced: Replaced, loaded_clock: int) -> None:
-        """Restore all but the first three fields, which belong to ``Rounds``, and warn."""
+        """Undo a load or a reset, and warn if it was the load of another step.
+
+        The caller restores ``state``, ``pending`` and ``has_stepped``, which belong to ``Rounds``.
+        """
         self._checks.deferred = replaced.deferred
         self._checks.has_agreed = replaced.has_agreed
         context.diagnostics.watched = replaced.watched
@@ -96,7 +106,7 @@ class LoneLoads:
 
 
 def _has_turn_of_node(context: RoundContext, state: RoundState) -> bool:
-    """Tell whether all ranks of this node have loaded one step, or have reset; collective."""
+    """Tell whether all ranks of this node have loaded the same step, or have reset; collective."""
     context.transport.wait_for_round()
     rows = gather_numbers(context.transport.levels()[0], state.turn)
     return bool((rows == rows[0]).all())

@@ -44,8 +44,8 @@ class Factors:
             sent.append(torch.cat([left.flatten(), right.flatten()]))
         mean, changes = average(torch.stack(sent))
         self.r += expand(*self.split(mean), *bases)
-        self.left, self.right = (rounded_rows(each)[0] for each in self.split(mean))
-        return torch.stack([expand(*self.split(pull * each), *bases) for each in changes])
+        self.left, self.right = (rounded_rows(factor)[0] for factor in self.split(mean))
+        return torch.stack([expand(*self.split(pull * factor), *bases) for factor in changes])
 
     def split(self, values: Tensor) -> tuple[Tensor, Tensor]:
         """Return the two factors in a message."""
@@ -74,7 +74,7 @@ def expand(
     left, right = left * v_units, right * u_units
     _, exponent = math.frexp(max(float(left.abs().max()), float(right.abs().max()), 1e-30))
     unit = 2.0**exponent / 128
-    left, right = ((each / unit).round().long().clamp(max=127) for each in (left, right))
+    left, right = ((factor / unit).round().long().clamp(max=127) for factor in (left, right))
     return (left.T @ v_integers + u_integers.T @ right) * unit
 
 
@@ -83,7 +83,7 @@ def orthonormal(factor: Tensor) -> tuple[Tensor, Tensor]:
     dither = torch.from_numpy(np.random.RandomState(0).choice([-4, 4], factor.shape))
     a = factor.clamp(-123, 123) + dither
     gram = a @ a.T
-    lengths = torch.tensor([round(math.sqrt(each)) for each in gram.diagonal().tolist()])
+    lengths = torch.tensor([round(math.sqrt(square)) for square in gram.diagonal().tolist()])
     cosines = divided(ONE * gram, torch.outer(lengths, lengths))
     largest = int(cosines.abs().sum(1).max())
     current = divided(ONE * cosines, largest)

@@ -1,7 +1,8 @@
-"""``PendingRound`` sends a planned round, for every method, in the foreground or in the background.
+"""``PendingRound`` sends a planned round of any method, in the foreground or in the background.
 
-Three values tell it how: ``plan.part`` which elements, ``plan.compressors`` how they are averaged,
-and a ``WriteBack`` how the result reaches the parameters.
+``plan.part`` says which elements are sent, ``plan.compressors`` how they are averaged, and a
+``WriteBack`` how the result reaches the parameters. As in ``methods/force.py``, x_A is the workers'
+mean, and x_C the centre toward which they are pulled.
 """
 
 from collections.abc import Iterator, Sequence
@@ -35,14 +36,13 @@ _ALIGNMENT = 8
 
 
 class PendingRound:
-    """One round: ``launch``, ``wait`` for its messages, then ``applying``.
-
-    It begins from the state ``start``.
+    """One round. Call ``launch``, then ``wait`` for its messages, then enter ``applying``.
 
     Attributes:
+        start: The state from which the round begins.
         gives_average: Whether each worker ends exactly at the average.
         bytes_sent: Payload of this round, once it is applied.
-        agreed: What the headers say, from ``note`` on.
+        agreed: What the headers say. It is set by ``note``.
     """
 
     def __init__(
@@ -70,7 +70,8 @@ class PendingRound:
         latest = context.latest_mean
         self._kept_mean = latest.buffer_for(context.method, x) if context.is_supervised else None
         self._mean = None if self.gives_average else self._kept_mean
-        if self._mean is not None and write_back.in_background:  # the last one may be unread
+        # The previous round's mean may still be unread, so write to scratch space.
+        if self._mean is not None and write_back.in_background:
             self._mean = write_back.scratch.get("mean", x)
         self._compressors_before = plan.compressors  # a ModelCompressor changes only in apply()
         if self._of_buckets and write_back.in_background and not self._holds_result:
@@ -88,10 +89,10 @@ class PendingRound:
         self.write_back.stage(context, self.plan, multiple, is_read_only=self._only_sends)
 
     def launch(self, sends: Sequence[Tensor] = (), check: Preamble | None = None) -> None:
-        """Start the parameters' buckets, then those of the extensions' ``sends``.
+        """Start to send the parameters' buckets, and then the extensions' ``sends``.
 
-        The latter are averaged in place, in the foreground. A ``check`` between ranks runs in the
-        background with the round.
+        ``sends`` are averaged in place, in the foreground. ``check`` is a deferred comparison of
+        the ranks, which runs in the background with the round.
         """
         transport = self.context.transport
         buckets = self._buckets()
@@ -105,7 +106,7 @@ class PendingRound:
         with record_function("consensus_opt::launch"):
             if self.write_back.in_background:
                 written = filter(None, [*self._buffers.values(), self._mean])
-                rows = (row for each in written for row in each.rows)
+                rows = (row for buffers in written for row in buffers.rows)
                 used = chain(self.write_back.tensors(), rows)
                 device = self.write_back.x.device
                 self._pipeline.run_in_background(transport, device, used, check, self._avoids_nccl)
@@ -114,7 +115,7 @@ class PendingRound:
 
     @property
     def _phases(self) -> int:
-        """The messages in a row of a one-bit round."""
+        """The number of messages of a one-bit round that have to follow each other."""
         return 2 if self.context.transport.size > 2 and not self.plan.matrices else 1
 
     @property
@@ -142,13 +143,16 @@ class PendingRound:
             self.plan = self.plan._replace(measured=measured, lr=agreed.lr, changes=changes)
 
     def _on_arrival(self) -> None:
-        """Stop counting: other calls may send between a round's last bucket and its write-back."""
+        """Stop counting bytes: other calls may send between the last bucket and the write-back."""
         self.bytes_sent += self.context.traffic()[0]
         if self._timed is not None:
             self._timed.note_arrival(self._phases, overlaps=self.context.join is None)
 
     def _buckets(self) -> Iterator[Iterator[Pending]]:
-        """Yield a generator for each bucket; once exhausted, it holds no reference to the round."""
+        """Yield a generator for each bucket, which starts its messages.
+
+        Once this iterator is exhausted, it holds no reference to the round.
+        """
         transport = self.context.transport
         compressors = self._of_buckets
         if self._timed is not None:
@@ -205,11 +209,11 @@ class PendingRound:
             self._mean.write(bucket, mean)
         if self._buffers:
             average: Any = self.context.method.average
-            state = [each.read(bucket) for each in self._buffers.values()]
+            state = [buffer.read(bucket) for buffer in self._buffers.values()]
             force.move(values, mean, *strengths, average.target(mean, *state))
             average.update(mean, *state)
-            for each, updated in zip(self._buffers.values(), state, strict=True):
-                each.write(bucket, updated)
+            for buffer, updated in zip(self._buffers.values(), state, strict=True):
+                buffer.write(bucket, updated)
         elif plan.weight is not None and self._needs_mean:
             with transport.scratch(values) as target:
                 yield from mixed(transport, values, target, None, weight=plan.weight)
@@ -234,7 +238,7 @@ class PendingRound:
 
     @contextmanager
     def applying(self) -> Iterator[None]:
-        """Write the result to the parameters after the block, which may correct it."""
+        """Write the result to the parameters when the block ends; the block may adjust it."""
         parameters = self.write_back.parameters
         if self.write_back.in_background:
             if parameters.has_moved():  # ``p.data = ...`` has moved values

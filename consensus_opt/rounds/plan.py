@@ -2,6 +2,9 @@
 
 Each decision is a function of the clock, the method and numbers that are bitwise identical on all
 ranks (contract C3); planning may gather such numbers.
+
+The symbols are those of ``methods/force.py``: x_m are the parameters of worker m, x_C is the centre
+toward which workers are pulled, alpha is the strength of the pull, and lambda that of the push.
 """
 
 import math
@@ -35,9 +38,13 @@ _FROZEN_CYCLES = 8
 
 
 class Spread(NamedTuple):
-    """For each worker: ``r^2 = ||x_m - x_C||^2``, ``lambda / r``, its sketch before and after.
+    """How far the workers are from x_C, the mean or the gossip average; one row for each worker.
 
-    x_C is the mean or the gossip average. Under a leader, ``lambda / r`` has the distance from it.
+    Attributes:
+        squared: The squared distance, ``r^2 = ||x_m - x_C||^2``.
+        pushes: ``lambda / r``. Under a leader, r is the distance from the leader here.
+        before: The sketch (a random projection) of the worker's parameters before the round.
+        after: The sketch that it will have after the round.
     """
 
     squared: Tensor
@@ -50,9 +57,10 @@ class Plan(NamedTuple):
     """What a round will do.
 
     Attributes:
-        clock: The step to which it belongs.
+        clock: The step to which the round belongs.
         lr: The learning rate on which ranks have agreed.
-        changes: What ``Rounds`` assigns when it launches the round.
+        changes: The new values that ``Rounds`` gives its state when it launches the round.
+        part: The part of the model that is sent.
         compressors: One for each bucket of that part, or one for the whole model.
         forgets_frozen: Whether parameters that have stopped training leave the rounds after it.
         outcome: The control's decision: the number of exchanges.
@@ -90,7 +98,7 @@ def is_due(context: RoundContext, state: RoundState) -> bool:
 
 
 def steps_without_round(context: RoundContext, state: RoundState) -> int:
-    """Return how many steps follow that send nothing; an overlapped round starts a step early."""
+    """Return how many of the next steps send nothing. An overlapped round starts a step early."""
     steps = _next_round(context, state) - state.clock - 1
     return steps - 1 if context.method.overlap else steps
 

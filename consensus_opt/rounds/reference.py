@@ -1,6 +1,8 @@
-"""The methods in plain loops, up to ``controlled_streaming()``: the package computes the same.
+"""Reference implementations of the methods with local steps, in plain loops.
 
-A worker is one tensor, or one row of ``x``. This is the oracle of ``verify`` and of the tests.
+The package computes the same results, and ``verify`` and the tests compare it with these functions.
+They lead from ``gossip`` up to ``controlled_streaming``. A worker is one tensor, or one row of
+``x``.
 """
 
 import math
@@ -91,7 +93,11 @@ def controlled_streaming(
 
 
 class Plan(NamedTuple):
-    """What a step sends: so many parts in turn, in so many bits per parameter."""
+    """What a step sends: ``parts`` parts of the model in turn, with ``bits`` bits per parameter.
+
+    ``waits`` is the number of exchanges that the step waits for. ``pull`` and ``mean_gain`` scale
+    the quantized values of each worker and of their mean.
+    """
 
     parts: int
     waits: int
@@ -101,7 +107,7 @@ class Plan(NamedTuple):
 
 
 class Control:
-    """That of ``controlled_streaming(target=multiple, translate=False)``.
+    """The controller of ``controlled_streaming(target=multiple, translate=False)``.
 
     The level is the share that a step sends; above 1 it waits for ``ceil(level - 1)`` exchanges.
     """
@@ -114,7 +120,7 @@ class Control:
         self.rms = 0.0  # of the parameters
 
     def plan(self) -> Plan:
-        """Return that of the next step. The first of several exchanges overshoots."""
+        """Return the plan of the next step. The first of several exchanges overshoots."""
         waits = math.ceil(self.level - 1)
         pull = 1.5 if waits < 2 else 2.2 if waits == 2 else 2.6
         return Plan(min(PARTS, math.floor(self.level * PARTS)), waits, pull, 1.25 if waits else 1.0)
@@ -126,7 +132,10 @@ class Control:
         return target
 
     def translate(self, plan: Plan, lr: float, peak_lr: float) -> tuple[float, float]:
-        """Return the rate of the next step, and the shortfall."""
+        """Return the learning rate of the next step, and the shortfall.
+
+        The shortfall is the factor by which the workers' mean update is shorter than their own.
+        """
         return lr, 1.0
 
     def target(self, updates: Tensor, decay: float) -> float:
@@ -143,7 +152,7 @@ class Control:
 
 
 class DefaultControl(Control):
-    """That of ``controlled_streaming()``, for an adaptive optimizer or for SGD."""
+    """The controller of ``controlled_streaming()``, for an adaptive optimizer or for SGD."""
 
     def __init__(self, messages: Messages, normalizes: bool, tolerance: float = 1.0) -> None:
         super().__init__(tolerance)
@@ -166,7 +175,7 @@ class DefaultControl(Control):
         self.seen = rounded(0.95 * self.seen + (1 - 0.95))
 
     def plan(self) -> Plan:
-        """Return that of the next step: one message, with gains that follow the persistence."""
+        """Return the next step's plan: one message, with gains that follow the persistence."""
         plan = super().plan()
         if self.messages.weights is not None:
             return plan
@@ -213,7 +222,7 @@ class DefaultControl(Control):
         return target
 
     def by_momentum(self, most: float) -> float:
-        """Return a factor that is 1 without momentum, and ``most`` with that of Adam."""
+        """Return a factor that is 1 without momentum, and ``most`` with Adam's usual momentum."""
         return rounded(1 + min(1.0, max(0.0, self.persistence / 0.9)) * (most - 1))
 
 
@@ -303,5 +312,5 @@ def rms_norm(rows: Tensor) -> float:
 
 
 def rounded(value: float) -> float:
-    """Round to 4 digits, as all that control decides by."""
+    """Round to 4 digits, as the package does with every number that the controller decides by."""
     return float(f"{value:.3e}")

@@ -1,11 +1,13 @@
 """``Rounds`` counts steps, launches a round when one is due, and applies its result.
 
-A step is ``before_update``, the inner optimizer's update, and ``after_update``. One of them comes
-to ``_round``: the ranks compare their headers (``checks.py``), ``plan`` decides what to send, a
-``PendingRound`` hands it to the transport, and its ``WriteBack`` moves the parameters.
+A step is ``before_update``, the inner optimizer's update, and ``after_update``. When a round is
+due, one of the two calls ``_round``: the ranks compare their headers (``checks.py``), ``plan``
+decides what to send, a ``PendingRound`` hands it to the transport, and its ``WriteBack`` moves the
+parameters. A *period* is the stretch of steps between two rounds.
 
-``self.state`` is the current state. ``at`` is a copy with the clock of one round: one step ahead
-with ``overlap``, and behind when a resumed run relaunches a round.
+``self.state`` is the current state. A variable named ``at`` is a copy of it with the clock of the
+step to which a round belongs: one step ahead with ``overlap``, and behind when a resumed run
+relaunches a round.
 
 The script may make another call while a round is in flight. ``state_dict()`` saves the round, and a
 resumed run completes it. ``load_state_dict()`` and ``reset_memory()`` discard it. With ``delay``
@@ -20,7 +22,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Any
 from warnings import warn
 
 import torch
@@ -83,15 +84,16 @@ class Rounds(Worker):
         self._lone_loads = LoneLoads(self.checks)
         self._measurements = statistics.Measurements()
         self._scratch = BufferStore()
-        self._backups: list[tuple[Buckets, Buckets]] = []  # (tensors, their copy) for a rollback
+        # Pairs of tensors and their copies, with which an elastic job rolls a round back.
+        self._backups: list[tuple[Buckets, Buckets]] = []
         self._has_launched = False  # whether the next step's round has had its check already
 
     # ------------------------------------------------------------------ a step
 
     def expect_averaged_gradients(self) -> None:
-        """Take note that all workers have the same gradients in the next step, and rightly so.
+        """Take note that the next step's gradients are averaged on purpose, and need no warning.
 
-        Control does not see that step, because its longer update would raise the target.
+        The controller does not see that step, because its longer update would raise the target.
         """
         self.context.diagnostics.gradients.skips_next = True
         self.round_monitor.excuses_next_step = True
@@ -209,8 +211,8 @@ class Rounds(Worker):
         self.assign(period=Period(clock, own if lr is None else lr, own))
 
     def sends(self, at: RoundState) -> list[list[Tensor]]:
-        """Return what a round sends with each parameter."""
-        return [*each.sends(self.context, at) for each in self._extensions]
+        """Return for each parameter the tensors that extensions send with it in a round."""
+        return [*extension.sends(self.context, at) for extension in self._extensions]
 
     @contextmanager
     def _in_round(self) -> Iterator[None]:
@@ -268,11 +270,13 @@ class Rounds(Worker):
             extension.before_round(context, at)
         at = replace(at, has_arrived=at.has_arrived and "compressors" not in planned.changes)
         pending = PendingRound(context, at, planned, write_back)
-        pending.bytes_sent = context.traffic()[0] - sent  # the plan's sketches, a new reference
+        # What planning has sent, such as sketches or a new reference, belongs to the round too.
+        pending.bytes_sent = context.traffic()[0] - sent
         self._pending = pending if background else None
         self.checks.deferred = None if check is None else Deferred(check, pending)
         self.assign(**planned.changes, launched=at if background else None)
-        if context.method.adds_differences:  # only these can be discarded, and so be sent ahead
+        # Only streamed rounds can be discarded, so only they may be sent ahead of their check.
+        if context.method.adds_differences:
             context.transport.agreed = AgreedLayout(context.method, x, self.state.compressors)
         pending.launch(sends, check)
         pending.note(agreed)
@@ -360,9 +364,10 @@ class Rounds(Worker):
             self.assign(**{name: getattr(now, name) for name in since_launch})
 
     def _catch_up(self) -> None:
-        """Follow workers that have not loaded: they were at the end of this step in that check.
+        """Adjust the clock after a check with workers that have not loaded the checkpoint.
 
-        They discard their round and repeat it in the next step, so this one has no other round.
+        In that check they were already at the end of this step. They discard their round and repeat
+        it in the next step, so this step launches no further round.
         """
         clock = self.state.clock
         self.assign(clock=clock - 1, period=self.state.period._replace(last_round=clock))
@@ -386,7 +391,7 @@ class Rounds(Worker):
         self.checks.to_broadcast = [*self.checks.to_broadcast, *parameters]
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def report_loss(self, loss: Any) -> None:
+    def report_loss(self, loss: float | Tensor) -> None:
         """Take note of a step's loss, if the method or its records need it."""
         if self.context.method.pushes and self.monitor.sinks:
             self.round_monitor.losses.add(loss)
@@ -407,7 +412,7 @@ class Rounds(Worker):
 
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """Keep the changes of the parameters in this block from counting as the script's writes."""
+        """Return a block whose changes to the parameters do not count as the script's writes."""
         with without_autocast():
             self._find_writes()
         yield
@@ -415,7 +420,10 @@ class Rounds(Worker):
             self._note_values()
 
     def gather_in_node(self) -> None:
-        """Complete the round in flight: another rank of this node may wait for it in ``step()``."""
+        """Gather the result of the round in flight among the ranks of this node.
+
+        Another rank of the node may be waiting for that in ``step()``.
+        """
         if self._pending is not None:
             with self.collectives.applying(self._pending.context.transport):
                 self._pending.gather_in_node()
@@ -455,7 +463,7 @@ class Rounds(Worker):
         super().reset_memory()
 
     def drop_pending(self) -> None:
-        """Drop the background round and the last sketches: parameters were replaced."""
+        """Drop the round in flight and the last sketches, after the parameters were replaced."""
         self._pending = None
         if (compressor := self.state.model_compressor) is not None:
             compressor.drop_transfers()
@@ -478,7 +486,10 @@ class Rounds(Worker):
             self.context.diagnostics.watch(self.context.participants(self.state.moved).x.rows)
 
     def begin_call(self) -> None:
-        """Begin a step or another collective call; take back a load that the node has not made."""
+        """Begin a step or another collective call.
+
+        A load that not all ranks of this node have made is taken back here; see ``lone_loads``.
+        """
         if (replaced := self._lone_loads.enter_call(self.context, self.state)) is not None:
             loaded_clock = self.state.clock
             self.state = replaced.state
@@ -525,7 +536,10 @@ class Rounds(Worker):
         self.context.latest_mean.reset()
 
     def inherit(self, old: Rounds) -> None:
-        """Keep what all workers share of the old method's state, after a change on all ranks."""
+        """Take over the compressor's reference from the previous method, where both can use it.
+
+        The reference is the same on all workers, so call this only after a change on all ranks.
+        """
         kind = model_compressor(self.context.method.compress)
         earlier = old.state.model_compressor
         if kind and earlier and self.context.method.topology is old.context.method.topology is None:
@@ -544,7 +558,7 @@ class Rounds(Worker):
         self.assign(period=Period())
 
     def _set_rank(self, workers: int, worker: int | None) -> None:
-        """Also reset what another world size or another rank makes invalid."""
+        """Set the world size and the rank, and reset the state that a change makes invalid."""
         if self.state.worker != worker and self.context.method.remembers_others:
             self.assign(exchanges=0)  # the next handshake shows it, and all ranks reset
         if self.state.workers not in (None, workers):
@@ -566,7 +580,7 @@ class Rounds(Worker):
         method = self.context.method
         lost = {
             "the state of the control": state.control or state.steering != SteeringState(),
-            "the error-feedback state": any(each.buffers for each in state.compressors),
+            "the error-feedback state": any(compressor.buffers for compressor in state.compressors),
             "the control variates": method.state == "control_variates" and state.has_averaged,
             "the round in flight": drops_pending,
         }
@@ -588,7 +602,8 @@ class Rounds(Worker):
     def end_repeated_round(self) -> None:
         """Count a round whose further exchanges are lost, because the workers change.
 
-        A member that has yet to apply the last committed exchange counts the round when it does.
+        A member that has yet to apply the last committed exchange counts the round later, when it
+        applies that exchange.
         """
         if self._pending is None and repeats(self.context, self.state):
             self.assign(rounds=self.state.rounds + 1)
@@ -597,7 +612,9 @@ class Rounds(Worker):
         keeps = self.context.method.average_keeps
         written = {"": x, **{name: self.state.buffers.get(name, x) for name in keeps}}
         written |= {"sends": self.context.cut(sends)} if sends else {}
-        self._backups = [(each, self._scratch.copy_of(n, each)) for n, each in written.items()]
+        self._backups = [
+            (values, self._scratch.copy_of(name, values)) for name, values in written.items()
+        ]
 
     def free_scratch(self) -> None:
         if self._pending is None:

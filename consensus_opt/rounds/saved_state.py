@@ -8,7 +8,6 @@ import json
 import re
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
 import torch
@@ -41,7 +40,11 @@ _SUMS, _SKETCHES = ("gradients", "loss"), ("update", "sketch")
 
 
 def to_dict(context: RoundContext, state: RoundState) -> Saved:
-    """Return the state for a checkpoint. Of a round in flight it has the start, not the result."""
+    """Return the state for a checkpoint.
+
+    For a round in flight it holds the state from which that round began, so that a resumed run can
+    repeat the round.
+    """
     keys = Keys(context.inventory)
     launched = state.launched
     drift = state.drift
@@ -80,7 +83,8 @@ def _progress(state: RoundState, keys: Keys) -> Saved:
     control: Saved = dict(state.control)
     if state.steering != SteeringState():
         for key, value in zip(_STEERING, state.steering, strict=True):
-            if value not in (None, Link(), Descent()):  # those have not been measured
+            # A field with one of these values has not been measured yet.
+            if value not in (None, Link(), Descent()):
                 control[key] = json.dumps(value) if isinstance(value, tuple) else value
     return {
         "clock": state.clock,
@@ -102,12 +106,15 @@ def _steering(saved: Saved) -> SteeringState:
 
 def _sums(state: RoundState) -> Saved:
     sketches = {name: getattr(state, name) for name in _SKETCHES}
-    texts = {name: json.dumps(each.tolist()) for name, each in sketches.items() if each is not None}
+    texts = {name: json.dumps(rows.tolist()) for name, rows in sketches.items() if rows is not None}
     return {name: getattr(state, name).tolist() for name in _SUMS} | texts
 
 
 def without_checksums(saved: Saved) -> Saved:
-    """Return a saved state that takes no loaded weights for a write of the script."""
+    """Return a saved state without the checksums of the weights.
+
+    After a load of that state, no weights are mistaken for a write of the script.
+    """
     if "writes" not in saved["history"]:
         return saved
     writes = json.loads(saved["history"]["writes"])
@@ -183,9 +190,12 @@ def _outer(method: Method, saved: Saved, keys: Keys) -> Saved | None:
     return saved | {"values": keys.load(saved["values"])}
 
 
-def _options(text: str) -> dict[str, Any]:
-    """Read the class, and the options that are plain values and change the result."""
-    found = {"its class": text.partition(" ")[0]}
+def _options(text: str) -> dict[str, object]:
+    """Parse the description of an outer optimizer into its class and its options.
+
+    Only options that are plain values and affect the result are returned.
+    """
+    found: dict[str, object] = {"its class": text.partition(" ")[0]}
     for name, value in re.findall(r"'(\w+)': (.*?)(?=, '\w+': |}$)", text):
         if name not in ("foreach", "fused", "capturable", "differentiable"):
             with suppress(ValueError, SyntaxError):

@@ -1,4 +1,7 @@
-"""Counts the steps of a job that has several optimizers, as Muon and AdamW or those of a GAN."""
+"""Lets several optimizers of a job fall back on identical workers in the same step.
+
+Examples are Muon beside AdamW, and the two optimizers of a GAN.
+"""
 
 import threading
 
@@ -9,17 +12,17 @@ _LATEST = threading.local()
 
 
 def begin_anew() -> None:
-    """Let no later optimizer join the earlier ones, of which a new worker would know nothing."""
+    """Keep later optimizers out of the present group, which a new worker would know nothing of."""
     vars(_LATEST).clear()
 
 
 class _Group:
     """Optimizers with the same settings that have begun in the same step.
 
-    It holds none of them, because each rank collects its garbage at other times.
+    The group holds no reference to them, because ranks collect their garbage at different times.
 
     Attributes:
-        steps: Those of the job. One ends when an optimizer steps again.
+        steps: The steps of the job. A new step begins when any optimizer steps a second time.
     """
 
     size = 0
@@ -34,14 +37,14 @@ class _Group:
 
     @classmethod
     def to_join(cls, settings: object) -> _Group:
-        """Return those that have just begun in this thread with the same settings, or new ones."""
+        """Return this thread's latest group, if it is new and has these settings, or a new one."""
         found: _Group | None = getattr(_LATEST, "group", None)
         if found is None or found.steps > 1 or found._settings != settings:
             found = _LATEST.group = cls(settings)
         return found
 
     def count(self, number: int) -> bool:
-        """Count a step of the optimizer with this number; tell whether one of the job has ended."""
+        """Count a step of the optimizer with this number; tell whether a new job step has begun."""
         has_ended = number in self._have_stepped or not self.steps
         if has_ended:
             self.steps += 1
@@ -51,7 +54,7 @@ class _Group:
 
 
 class Member:
-    """Lets an optimizer fall back in one step with its group; make it in the first step."""
+    """An optimizer's place in its group. Construct it in the optimizer's first step."""
 
     def __init__(self, context: RoundContext) -> None:
         across = context.transport.levels()[-1]
@@ -60,13 +63,15 @@ class Member:
         self._group = group = _Group.to_join(ranks)
         self._number = group.size
         group.size += 1
-        group.found = Risk.NONE  # an optimizer that is still in use will name it again
+        # An optimizer that is still in use will report its risk again.
+        group.found = Risk.NONE
 
     def note_step(self, agreed: Risk) -> Risk:
         """Count a step, and return the risk for which this optimizer has to fall back after it.
 
-        What a later optimizer has found waits for the next step, in which the earlier ones can
-        follow. So does all that is found in the first step, after which the group is complete.
+        A risk that a later optimizer finds takes effect in the next step, in which the earlier
+        optimizers can follow. So does any risk of the first step, because only after that step is
+        the group complete.
         """
         group = self._group
         group.found = max(group.found, agreed)
@@ -75,7 +80,7 @@ class Member:
         return group.due
 
     def is_first_to_announce(self) -> bool:
-        """Return True for one member, which gives the reason for all."""
+        """Return True for only one member of the group, which then logs the reason for all."""
         is_first = not self._group.is_announced
         self._group.is_announced = True
         return is_first

@@ -25,14 +25,21 @@ NO_STEPS = torch.zeros(2, dtype=torch.float64, device="cpu")
 
 
 class Period(NamedTuple):
-    """The step of the last round, the learning rate agreed on there, and this rank's own."""
+    """The stretch of steps since the last round.
+
+    It has the step of that round, the learning rate that the ranks agreed on there, and this rank's
+    own learning rate at that time.
+    """
 
     last_round: int = 0
     agreed_lr: float = 0.0
     own_lr: float = 0.0
 
     def at(self, lr: float) -> Period:
-        """Scale the agreed learning rate by as much as this rank's own has risen in a warm-up."""
+        """Return the period for this rank's present learning rate ``lr``.
+
+        If the rate has risen, as in a warm-up, the agreed rate rises by the same factor.
+        """
         if lr <= self.own_lr:
             return self
         ratio = self.agreed_lr / self.own_lr if self.own_lr else 1
@@ -52,14 +59,15 @@ class RoundState(State):
         control: The state of a periodic method's control.
         steering: The state of a streamed method's control.
         normalizes: Whether the optimizer was measured to be adaptive; None if unknown.
-        writes: What tells a streamed method that the script has written parameters.
+        writes: Checksums by which a streamed method notices that the script has written parameters.
         gradients: The sum of ``||g||^2`` since a round used it, and the number of steps.
-        loss: The same for the reported loss.
+        loss: The sum of the reported losses since a round used it, and the number of steps.
         update: The sketch of this worker's last update, until a streamed round has sent it.
-        sketch: The same of its gradients.
+        sketch: The sketch of this worker's gradients, until a streamed round has sent it.
         drift: How far local steps move a worker.
         outer: The outer optimizer's "kind", parameter "group", and "values" by parameter.
-        compressors: Those with error feedback, one for each bucket, or one for the model.
+        compressors: The compressors that keep error feedback: one for each bucket, or one for the
+            whole model.
         compressed: The ``id`` of the parameters in those buckets; None after a load.
         launched: The state from which the round in flight began; a resumed run repeats it.
         has_arrived: In a saved ``launched``, whether ``compressors`` hold the round's result.

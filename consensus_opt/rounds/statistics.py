@@ -7,7 +7,6 @@ decay. These choices are ours, not the paper's.
 
 import math
 from collections.abc import Sequence
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -40,7 +39,7 @@ class Measurements:
             self._before_update = None if meter is None else (meter, meter.sample())
 
     def after_update(self, context: RoundContext, state: RoundState) -> Changes:
-        """Return what the next header says of this step's gradients and update."""
+        """Return the changes to the state that record this step's gradients and update."""
         changes = self._gradient_norm(context, state)
         if (sketch := context.diagnostics.gradient_sketch.take()) is not None:
             changes["sketch"] = sketch if state.sketch is None else sketch + state.sketch.to(sketch)
@@ -72,7 +71,7 @@ def _gradients_of_step(context: RoundContext) -> Tensor | None:
     return squared_gradients(counted, bool(context.transport.batch))
 
 
-def loss_of_step(context: RoundContext, loss: Any) -> Tensor:
+def loss_of_step(context: RoundContext, loss: float | Tensor) -> Tensor:
     """Return a reported loss as one finite number for each worker; NaN ranks as the worst."""
     own = torch.as_tensor(loss).detach().double()
     shape = context.transport.batch

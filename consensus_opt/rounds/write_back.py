@@ -25,7 +25,7 @@ class WriteBack:
     """Averages the parameters in place, in the foreground; subclasses work on copies.
 
     Args:
-        snapshot: Their values when the round began, for :class:`AddChange`.
+        snapshot: The parameters' values when the round began, for :class:`AddChange`.
         scratch: Holds the copies from round to round.
 
     Attributes:
@@ -33,7 +33,7 @@ class WriteBack:
         adds_differences: Whether the result is ``average - value``, and not the new values.
         x: The values of the round; in ``applying`` its result.
         flat: Flat buffers with the values and for the result, if ``stage`` was asked for them.
-        may_apply: A streamed round leaves the parameters as they are if this holds False.
+        may_apply: A flag as a tensor. If it is False, a streamed round leaves the parameters alone.
     """
 
     in_background = adds_differences = False
@@ -99,7 +99,7 @@ class _OnCopy(WriteBack):
         elif multiple:
             flat = self.scratch.flat("", [[row] for row in source.rows], None, multiple)
             self.x = source.like(flat.views)
-            self.flat = [(each, each) for each in flat.buffers]
+            self.flat = [(buffer, buffer) for buffer in flat.buffers]
             self.x.copy_(source)
         else:
             self.x = self.scratch.copy_of("", source)
@@ -195,7 +195,10 @@ class AddDifference(WriteBack):
 
 
 class AddDecoded(WriteBack):
-    """The same without a copy: a compressor of the whole model reads and adds in place."""
+    """Like :class:`AddDifference`, but without a copy of the values.
+
+    A compressor of the whole model reads the parameters, and adds the differences in place.
+    """
 
     in_background = adds_differences = True
 

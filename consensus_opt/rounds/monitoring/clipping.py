@@ -1,7 +1,8 @@
 """Notices that gradients reach the optimizer with a capped norm, however they were clipped.
 
-A worker's gradient is longer than DDP's, so the same cap shortens SGD's steps more. Clipping shows
-in a measure of the gradients that returns to its largest value, while another one varies.
+A worker's gradient is larger than DDP's averaged gradient, so the same cap shortens SGD's steps
+more. Clipping shows when one measure of the gradients keeps returning to its largest value, while
+another measure varies.
 """
 
 from collections import deque
@@ -14,7 +15,7 @@ from consensus_opt.transports.tensors import norms, start_copy_to_host
 from consensus_opt.transports.transport import Transport
 
 _WINDOW, _CAPPED = 8, 4
-"""Of so many latest samples, so many have to be at the cap."""
+"""Clipping is found if ``_CAPPED`` of the latest ``_WINDOW`` samples are at the cap."""
 _SAME = 1e-4
 """The relative difference up to which two measures count as equal, unless rounding is coarser."""
 _VARIES = 0.05
@@ -27,7 +28,7 @@ class Clipping:
     A sample is read when the next one is added, so the host does not wait for a GPU.
 
     Attributes:
-        is_found: Whether half of the latest samples have been clipped at some time.
+        is_found: Whether, at any time so far, half of the latest samples were clipped.
     """
 
     def __init__(self) -> None:
@@ -40,13 +41,13 @@ class Clipping:
 
     @torch.no_grad()
     def note_gradients(self, gradients: Sequence[Tensor]) -> None:
-        """Start to measure these gradients, which replace any that are not yet a sample."""
-        real = [each for each in gradients if each.numel() and each.is_floating_point()]
+        """Start to measure these gradients; they replace any that ``add_sample`` has not taken."""
+        real = [grad for grad in gradients if grad.numel() and grad.is_floating_point()]
         if not real:
             return
         lengths = norms(real).float()
         largest_value = norms(real, torch.inf).max().float()
-        rounding = max(torch.finfo(dtype).eps for dtype in {each.dtype for each in real})
+        rounding = max(torch.finfo(dtype).eps for dtype in {grad.dtype for grad in real})
         measures = lengths.norm(), lengths.max(), largest_value, lengths.new_full((), rounding)
         self._noted = start_copy_to_host(torch.stack(measures))
 

@@ -1,5 +1,7 @@
 """Finds workers whose data differ (non-IID data), from sketches of their own gradients.
 
+A sketch is a random projection of a gradient on a few numbers.
+
 Noise makes a worker's gradient deviate from the workers' mean in a new direction in each step. A
 bias of its data keeps its direction. So the cosine between the deviations of two steps is the share
 of the bias in their squared norm.
@@ -31,19 +33,31 @@ from consensus_opt.transports.tensors import start_copy_to_device
 WIDTH = 32
 """The length of a sketch, with which the mean cosine of two workers errs by about 0.03."""
 STEPS = 8
-"""The cosine is the mean over all pairs of so many successive steps."""
+"""The cosine is the mean over all pairs among this many successive steps."""
 THRESHOLD = 0.4
-"""Streaming lost nothing at a cosine of 0.3, and 5 points at 0.5."""
+"""The cosine from which data differ. Streaming lost no accuracy at 0.3, and 5 points at 0.5."""
 _RUNS = 12, 32
-"""``is_certain`` looks at so many steps: few for a bias that drift hides, more for a small one."""
+"""The numbers of latest steps that ``is_certain`` examines.
+
+The short run finds a bias before drift hides it, and the long run finds a small bias.
+"""
 _STANDARD_ERRORS = 14
-"""Two workers with their own classes reach 18 to 50 in eight steps. Noise in a single direction
-passes this once in 50,000 runs of eight steps, and far less often in runs of twelve."""
+"""By how many standard errors the workers' biases must stand out from the noise.
+
+Two workers with their own classes reach 18 to 50 in eight steps. Noise in a single direction passes
+this once in 50,000 runs of eight steps, and far less often in runs of twelve.
+"""
 _EARLY_ERRORS, _EARLY_COMPARISONS = 35, 21
-"""Many workers can tell before ``STEPS``, by a wider margin: eight of them after four steps."""
+"""The margin in standard errors, and the least comparisons, for a verdict before ``STEPS`` steps.
+
+Many workers give enough comparisons early: eight workers do after four steps.
+"""
 _CLOSING_STEPS = 16
 _SAMPLE, _TOTAL_SAMPLE = 256, 8192
-"""About so many evenly spaced values enter a sketch: of each gradient, and at least of all."""
+"""A sketch reads about ``_SAMPLE`` evenly spaced values of each gradient.
+
+If the model has few tensors, it reads more of each, for about ``_TOTAL_SAMPLE`` in all.
+"""
 
 
 class GradientSketch:
@@ -58,13 +72,13 @@ class GradientSketch:
 
         ``of_all`` is the number of the model's tensors; ZeRO may have flattened them into one.
         """
-        sizes = tuple((name, each.shape[-1]) for name, each in gradients.items())
+        sizes = tuple((name, grad.shape[-1]) for name, grad in gradients.items())
         if not any(size for _, size in sizes):
             return
         device = next(iter(gradients.values())).device
         count = max(_SAMPLE, _TOTAL_SAMPLE // of_all)
-        strided = (each[..., :: _stride(each.shape[-1], count)] for each in gradients.values())
-        samples = [each.to(device) for each in strided]
+        strided = (grad[..., :: _stride(grad.shape[-1], count)] for grad in gradients.values())
+        samples = [grad.to(device) for grad in strided]
         weights, places = _projection(sizes, count, device)
         weighted = torch.cat(samples, -1).float() * weights
         sketch = weighted.new_zeros(*weighted.shape[:-1], WIDTH).index_add_(-1, places, weighted)
@@ -128,17 +142,20 @@ class DataSkew:
 
     @property
     def steps(self) -> int:
-        """The number of latest steps that ``cosine`` is of."""
+        """The number of latest steps from which ``cosine`` is computed."""
         return min(len(self._units), STEPS)
 
     @property
     def cosine(self) -> float:
-        """The mean cosine between two of these steps, in two digits; 0 without a pair."""
+        """The mean cosine between the deviations of any two latest steps; 0 without a pair.
+
+        It is rounded to two digits.
+        """
         return round(_cosine(np.array(self._units)[-STEPS:]), 2) if self.steps >= 2 else 0.0
 
     @property
     def is_certain(self) -> bool:
-        """Whether the latest steps show that so clearly that a job can ask in every step."""
+        """Whether the data differ so clearly that asking in every step raises no false alarm."""
         distances = self._distances
         if len(distances) == _CLOSING_STEPS and distances[-1] < distances[0] / 2:
             return False
@@ -152,9 +169,10 @@ class DataSkew:
         return any(_cosine(run) > THRESHOLD and _exceeds_errors(run, least) for run in runs)
 
     def mean_share(self, steps: int) -> float:
-        """Return the square of the mean gradient over that of a worker's, and at least 1 / n.
+        """Return the squared norm of the mean gradient, relative to that of one worker's.
 
-        It is 1 unless this holds so many steps, but for the two whose headers may be in flight.
+        The result is at least 1 / n for n workers. It is 1 unless this object has seen all of the
+        optimizer's ``steps``, apart from the last two, whose headers may still be in flight.
         """
         if not self._units or len(self._units) + 2 < steps:
             return 1.0

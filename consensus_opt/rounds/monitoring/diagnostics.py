@@ -18,7 +18,7 @@ from consensus_opt.worker.handshake import Header, fingerprint
 from consensus_opt.worker.log.gradient_sample import GradientSample
 
 PATIENCE = 10
-"""Rebuilt references before the warning."""
+"""The number of times that the compressor's reference is rebuilt before a warning."""
 _GOOD_RADIUS, _MAX_RADIUS = 1 / 5, 1 / 3
 """DPPF's radius over the parameters' norm: 0.2 was among the best, and 0.4 was worse."""
 _PLATEAU = 5
@@ -38,13 +38,14 @@ class Diagnostics:
     Attributes:
         watched: A checksum of a sample of the parameters, while they are identical on all ranks.
         gradients: Samples the gradients, which workers compare once their parameters differ.
-        gradient_sketch: That of this step's gradients, until the state takes it for a header.
+        gradient_sketch: The sketch of this step's gradients, until the state takes it for a header.
         script: Compares what a script under ``consensus-opt run`` does between the steps.
         risks: The reasons against streaming that this rank has found; its headers name the worst.
         are_averaged: Whether the last comparison found that the workers' gradients are the same;
             None before the first one.
-        notes: What :meth:`note` has got for the next header: the consequence of each thing.
-        notes_checksum: That of their values, which the header carries.
+        notes: What :meth:`note` was told since the last round: for each topic, the warning or the
+            risk that follows if the workers turn out to differ in it.
+        notes_checksum: The checksum of the noted values, which the next header carries.
         examined: The names of the parameters that no round averages, and that have changed.
     """
 
@@ -69,11 +70,12 @@ class Diagnostics:
         self.watched = None if rows is None else checksum_of_sample(rows)
 
     def changed(self, rows: Sequence[Tensor]) -> int:
-        """Return a sample of the parameters if local steps have changed it, and 0 otherwise."""
+        """Return the checksum of a sample of the parameters, or 0 if it has not changed."""
         now = checksum_of_sample(rows)
         return 0 if now == self.watched else now
 
     def compare(self, rank: int, own: Header, headers: Mapping[int, Header]) -> None:
+        """Compare this rank's header with the others' headers of the same step, and warn."""
         peers = {
             m: other
             for m, other in headers.items()
@@ -105,13 +107,19 @@ class Diagnostics:
             what = f"parameters after {own.clock} steps of their own"
             self.warn_once("equal", _nothing_to_average([rank, *peers], what))
         elif self.are_averaged and self._equal_sample not in (None, own.sample):
-            what = f"gradients around step {own.clock}"  # twice: a single batch may be the same
+            # Only the second equal sample in a row counts: a single batch may be the same by
+            # chance.
+            what = f"gradients around step {own.clock}"
             self.warn_once("equal", _nothing_to_average([rank, *peers], what))
         self._equal_sample = own.sample if self.are_averaged else None
         self.watch(None)
 
     def note(self, what: str, consequence: str | Risk, values: object) -> None:
-        """Warn or report a risk in the next round, unless all workers have noted these values."""
+        """Note values that the next round compares between the workers.
+
+        If not all workers have noted the same, ``consequence`` follows: a text is a warning, and a
+        ``Risk`` is reported. ``what`` names the topic.
+        """
         self.notes[what] = consequence
         self.notes_checksum = fingerprint(f"{self.notes_checksum} {values}")
 

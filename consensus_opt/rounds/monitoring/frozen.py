@@ -1,6 +1,7 @@
-"""Finds frozen weights that part, as when each worker merges its own adapter in ReLoRA.
+"""Finds frozen weights that come to differ, as when each worker merges its own ReLoRA adapter.
 
-No round averages them. Each header has a sketch of a few of them, which the ranks compare.
+No round averages frozen weights. So each header has a sketch of a few of them (a projection on one
+number), which the ranks compare.
 """
 
 import random
@@ -16,11 +17,11 @@ from consensus_opt.worker.handshake import Header
 from consensus_opt.worker.parameters import Inventory, Named
 
 _TENSORS, _VALUES = 8, 256
-"""A sketch covers so many tensors, and so many values of each."""
+"""A sketch covers ``_TENSORS`` tensors, and ``_VALUES`` values of each."""
 _ROUNDING = 2.0
-"""Sketches may differ by so many units in the last place, which undoing a merge leaves behind."""
-type _Slot = tuple[Mapping[str, Any], str]
-"""Where a parameter is looked up each time, because scripts and FSDP replace it."""
+"""Sketches may differ by this many units in the last place, as undoing a merge leaves behind."""
+type _Slot = tuple[Mapping[str, Tensor | None], str]
+"""A dict and a key under which a parameter is looked up each time: scripts and FSDP replace it."""
 
 
 class FrozenWeights:
@@ -32,21 +33,22 @@ class FrozenWeights:
         self._first: dict[str, Callable[[], Tensor]] = {}  # a sample from when it was found
 
     def tensors(self, inventory: Inventory, names: Iterable[str] | None = None) -> Named:
-        """Return this rank's shards of these weights, or of all, unless they train by now."""
+        """Return this rank's shards of the named weights, or of all, if they are still frozen."""
         slots = {name: self._slots[name] for name in names or self._slots}
         found: Any = ((name, holder.get(key)) for name, (holder, key) in slots.items())
         return {name: getattr(p, "ds_tensor", p) for name, p in found if _is_frozen(inventory, p)}
 
     def start_sketch(self, inventory: Inventory, trained: Named, clock: int) -> Callable[[], float]:
-        """Return what waits for this step's sketch, in any thread; it is 0 without a change.
+        """Start this step's sketch, and return a function that waits for it, in any thread.
 
-        So weights that have differed from the start stay each rank's own, as under plain DDP.
+        The sketch is 0 if the sampled weights have not changed since they were first seen. So
+        weights that have differed from the start stay each rank's own, as under plain DDP.
         """
         if trained is not self._trained:
             self._trained = trained
             self._slots = _find(inventory, trained)
             found = self.tensors(inventory).items()
-            self._first = {name: self._first.get(name) or _sample(each) for name, each in found}
+            self._first = {name: self._first.get(name) or _sample(p) for name, p in found}
         if not self._first:
             return float
         names = random.Random(clock).sample(list(self._first), min(_TENSORS, len(self._first)))
@@ -61,11 +63,12 @@ class FrozenWeights:
 
 
 def have_parted(headers: Iterable[Header]) -> bool:
-    """Compare the sketches of ranks that hold the same shard."""
-    found = [each for each in headers if each.frozen]
-    if len({each.clock for each in found}) != 1:
+    """Tell from the headers of ranks with the same shard whether their frozen weights differ."""
+    found = [header for header in headers if header.frozen]
+    if len({header.clock for header in found}) != 1:
         return False
-    return max(each.frozen for each in found) - min(each.frozen for each in found) > _ROUNDING
+    sketches = [header.frozen for header in found]
+    return max(sketches) - min(sketches) > _ROUNDING
 
 
 def _is_frozen(inventory: Inventory, parameter: Tensor | None) -> bool:
@@ -75,8 +78,12 @@ def _is_frozen(inventory: Inventory, parameter: Tensor | None) -> bool:
 
 
 def _find(inventory: Inventory, trained: Named) -> dict[str, _Slot]:
-    """Leave out each shape of which as many tensors train: the mean model averages such copies."""
-    holders: list[Mapping[str, Any]] = [inventory.shared()]
+    """Return where to look up each frozen weight.
+
+    A shape is left out unless more tensors of it are frozen than not. Such frozen tensors may be a
+    moving average of the trained ones, which the mean model averages.
+    """
+    holders: list[Mapping[str, Tensor | None]] = [inventory.shared()]
     if inventory.models:
         holders = [module._parameters for module in inventory.models[0].modules()]
     slots = {id(p): (holder, key) for holder in holders for key, p in holder.items()}
@@ -98,8 +105,8 @@ def _in_last_places(samples: list[Tensor]) -> float:
     """Project the values on a fixed direction, and divide that by their rounding error."""
     least = torch.finfo(torch.float32).eps
     errors = torch.cat(
-        [each.double() * max(torch.finfo(each.dtype).eps, least) for each in samples]
+        [sample.double() * max(torch.finfo(sample.dtype).eps, least) for sample in samples]
     )
-    values = torch.cat([each.double() for each in samples])
+    values = torch.cat([sample.double() for sample in samples])
     direction = torch.arange(len(values), dtype=torch.float64, device="cpu").square().sin()
     return float(direction @ values / errors.norm())

@@ -25,7 +25,10 @@ from consensus_opt.worker.monitor import Monitor
 from consensus_opt.worker.parameters import Named
 
 _PATIENCE = 20
-"""Steps for which a limit keeps the distance above its target before that counts."""
+"""The number of steps for which a limit may keep the distance above its target without effect.
+
+After that the job warns, or falls back on identical workers.
+"""
 
 
 class RoundMonitor:
@@ -37,7 +40,7 @@ class RoundMonitor:
         waited: Seconds that the current round has blocked in the foreground.
         data_skew: What the latest streamed rounds show of the workers' data.
         risk: The worst reason to fall back on identical workers that a round has told all ranks.
-        excuses_next_step: Whether that step may be the same on all workers without a warning.
+        excuses_next_step: Whether the next step may be the same on all workers without a warning.
     """
 
     def __init__(self, monitor: Monitor) -> None:
@@ -49,7 +52,8 @@ class RoundMonitor:
         self.risk = Risk.NONE
         self.excuses_next_step = False
         self._norms: Named = {}
-        self._first: RoundRecord | None = None  # the exchanges so far of a round that repeats them
+        # The combined record so far of a round that consists of repeated exchanges.
+        self._first: RoundRecord | None = None
         self._limited = 0  # the control's count of limited steps, after the last exchange
 
     def start(self, context: RoundContext, state: RoundState) -> None:
@@ -62,7 +66,10 @@ class RoundMonitor:
         _check_period(context, state, context.total_steps or self._monitor.expected_steps)
 
     def after_update(self, context: RoundContext, state: RoundState) -> None:
-        """Sample the gradients in every few steps: only now has an inner Horovod averaged them."""
+        """Sample the gradients every few steps.
+
+        This follows the update, because an inner Horovod optimizer averages them only then.
+        """
         if self.excuses_next_step and context.diagnostics.watched is not None:
             context.diagnostics.watch(context.participants(state.moved).x.rows)
         self.excuses_next_step = False
@@ -72,14 +79,15 @@ class RoundMonitor:
             context.diagnostics.gradients.take(context.inventory.shared().values())
 
     def sketch_gradients(self, context: RoundContext, route: Route) -> None:
-        """Sketch the gradients of every step, for the rate and to find data that differ."""
+        """Sketch this step's gradients, to rescale the learning rate and to detect skewed data."""
         if not (context.has_peers and may_fall_back(context.method)):
             return
         batch = context.transport.batch
-        # Names would seed other sketches under each engine, and so lead to other rates.
+        # The gradients go by position. Their names differ between engines, and would seed different
+        # sketches, which would lead to different learning rates.
         found = {str(position): p.grad for position, p in enumerate(context.trained(()))}
         dense = {n: g for n, g in found.items() if g is not None and g.layout == torch.strided}
-        if all(each is None for each in found.values()):  # ZeRO keeps them elsewhere
+        if all(grad is None for grad in found.values()):  # ZeRO keeps them elsewhere
             dense = {str(i): g for i, g in enumerate(route.gradients(context.engine.parameters()))}
         flat = {name: in_memory_order(g, batch).reshape(*batch, -1) for name, g in dense.items()}
         context.diagnostics.gradient_sketch.add(flat, of_all=max(len(found), len(flat)))
@@ -112,7 +120,7 @@ class RoundMonitor:
         self.saves.check(context)
 
     def _look_for_risks(self, context: RoundContext, state: RoundState, measured: Measured) -> None:
-        """Take note of what all ranks have agreed on, and of what the next header has to say."""
+        """Check a streamed round's measurements for risks, which the next header then reports."""
         self.data_skew.add(measured.gradients, measured.reading.distance)
         if not may_fall_back(context.method):
             return

@@ -28,7 +28,10 @@ class OwnSaves:
         self._log = log
         self._layer: nn.Module | None = None
         self._hooks = ExitStack()
-        self._has_started = self._is_stopped = self._was_saved = self._was_evaluated = False
+        self._has_started = False
+        self._is_stopped = False
+        self._was_saved = False
+        self._was_evaluated = False
 
     def start(self, context: RoundContext) -> None:
         """Hook a layer, which ``state_dict()`` reaches through any wrapper of the model."""
@@ -56,7 +59,11 @@ class OwnSaves:
         self._hooks.close()
 
     def check(self, context: RoundContext) -> None:
-        """After a round, warn of the saves since the last one; the next header compares them."""
+        """After a round, judge the saves since the previous round.
+
+        A save in evaluation mode causes the warning. Any other save is noted for the next header,
+        which shows whether all workers have made it.
+        """
         if self._is_stopped or not self._was_saved:
             return
         diagnostics = context.diagnostics

@@ -14,11 +14,13 @@ from torch import Tensor
 from consensus_opt.transports.tensors import local, start_copy_to_host
 
 _MIN_ROWS, _MAX_ROWS = 256, 1 << 20
-"""A smaller matrix is no table, and a larger one is sampled."""
+"""A matrix with fewer than ``_MIN_ROWS`` rows is no table. Beyond ``_MAX_ROWS``, rows are sampled.
+"""
 _TOUCHED = 0.25
 """A step gives a gradient to at most this share of a rare table's rows."""
 _NEW = 0.5
-"""More than this share of its gradient's squared norm is in rows that the last step left out."""
+"""A rare table has more than this share of its squared gradient in rows that the last step missed.
+"""
 _OF_MODEL = 0.25
 """Rare tables matter if together they have this share of the trained values."""
 
@@ -41,20 +43,23 @@ class RareRows:
     def note_gradients(self, turn: int, parameters: Sequence[Tensor]) -> None:
         """Start to measure the gradients of the first (0) or second (1) step of a pair."""
         gradients = [local(p.grad) for p in parameters if p.grad is not None]
-        tables = [each for each in gradients if each.dim() == 2 and len(each) >= _MIN_ROWS]
-        if any(each.numel() for each in tables):
-            values = sum(each.numel() for each in gradients)
-            norms = [_row_norms(each).to(tables[0].device, torch.float32) for each in tables]
-            shares = [each.numel() / values for each in tables]
+        tables = [grad for grad in gradients if grad.dim() == 2 and len(grad) >= _MIN_ROWS]
+        if any(grad.numel() for grad in tables):
+            values = sum(grad.numel() for grad in gradients)
+            norms = [_row_norms(grad).to(tables[0].device, torch.float32) for grad in tables]
+            shares = [grad.numel() / values for grad in tables]
             copy = start_copy_to_host(torch.cat(norms))
             self._samples[turn] = _Sample(copy, [len(each) for each in norms], shares)
 
     def are_found(self) -> bool:
-        """Judge the pair, in a later step, and forget it."""
+        """Tell whether the two measured steps show rare tables, and forget these steps.
+
+        Call it in a later step, when the measurements have reached the host.
+        """
         first, second = self._samples.pop(0, None), self._samples.pop(1, None)
         if first is None or second is None or first.rows != second.rows:
             return False
-        before, now = (torch.split(each.norms(), each.rows) for each in (first, second))
+        before, now = (torch.split(sample.norms(), sample.rows) for sample in (first, second))
         tables = zip(before, now, second.shares, strict=True)
         return sum(share for *norms, share in tables if _is_rare(*norms)) >= _OF_MODEL
 

@@ -10,11 +10,14 @@ from enum import IntEnum
 from consensus_opt.methods import Method
 
 MANY_WORKERS = 48
-"""Between 32 workers, which end at DDP's loss, and 64, which do not."""
+"""From this many workers on, streaming is a risk: 32 workers end at DDP's loss, and 64 do not."""
 
 
 class Risk(IntEnum):
-    """From the least to the worst. From ``FROZEN`` on they end every method with local steps."""
+    """The risks, from the mildest to the worst.
+
+    From ``FROZEN`` on, a risk ends every method with local steps. For the others, see ``ends``.
+    """
 
     NONE = 0
     COMPILED_STEP = 1
@@ -86,9 +89,9 @@ WORDING = {
 
 
 def may_fall_back(method: Method) -> bool:
-    """Tell whether all risks end a method.
+    """Tell whether a method falls back on identical workers for any risk, even a mild one.
 
-    The methods of papers, such as DPPF, run as they are named.
+    The methods from papers, such as DPPF, do not: whoever names them gets them as published.
     """
     return method.adds_differences and not method.pushes
 

@@ -5,7 +5,10 @@ from collections.abc import Collection
 from consensus_opt.worker.handshake import Header
 
 _LASTING = 2
-"""A script may give one rank other weights for a moment; so many models in a row are a fault."""
+"""The number of differing models in a row that count as a fault.
+
+A single one does not, because a script may give one rank other weights for a moment.
+"""
 
 
 class ScriptCheck:
@@ -14,7 +17,7 @@ class ScriptCheck:
     Attributes:
         model: A checksum of the weights as the script leaves them between two steps, or 0.
         discarded_passes: The backward passes whose gradients the script has cleared without a step.
-        have_steps_differed: Whether that number has differed between the workers.
+        have_steps_differed: Whether ``discarded_passes`` has differed between the workers.
     """
 
     def __init__(self) -> None:
@@ -35,8 +38,8 @@ class ScriptCheck:
     def compare(self, own: Header, peers: Collection[Header]) -> None:
         """Read the headers of one round."""
         headers = own, *peers
-        self.have_steps_differed |= len({each.discarded_passes for each in headers}) > 1
-        models = {each.common_model for each in headers} - {0}
+        self.have_steps_differed |= len({header.discarded_passes for header in headers}) > 1
+        models = {header.common_model for header in headers} - {0}
         if len(models) > 1:
             self._differing_models.add(own.common_model)
         else:

@@ -1,4 +1,4 @@
-"""Finds what changes in training, and what no round averages (contracts C10, C11)."""
+"""Finds tensors that change in training although no round averages them (contracts C10, C11)."""
 
 from collections.abc import Sequence
 from itertools import compress
@@ -76,7 +76,7 @@ def check(context: RoundContext, before: Named) -> Named:
 def _check_parameters(context: RoundContext, names: Sequence[str]) -> None:
     """Find out why these parameters change; a load or a moving average is harmless."""
     parameters = context.inventory.untrained()
-    groups = (*vars(each).get("param_groups", ()) for each in instances(Optimizer))
+    groups = (*vars(optimizer).get("param_groups", ()) for optimizer in instances(Optimizer))
     held = {id(p) for group in groups for p in group["params"]}
     if trained := [name for name in names if id(parameters[name]) in held]:
         raise RuntimeError(
@@ -100,7 +100,8 @@ def _check_updates_by_hand(context: RoundContext, names: Sequence[str]) -> None:
 def warn_of_learning(context: RoundContext, differing: Sequence[Tensor]) -> None:
     """Warn if workers differ in buffers that are no statistics, and may have no useful mean.
 
-    Identical workers learn nearly the same ones, and real ranks that stream fall back on those.
+    Identical workers learn nearly the same buffers. So there is no warning if the job falls back on
+    identical workers for this risk, as streaming does unless its workers are stacked.
     """
     falls_back = ends(Risk.BUFFERS, context.method) and not context.transport.batch
     if differing and context.has_peers and not falls_back:
