@@ -12,8 +12,9 @@ Note:
     Each file is written as a draft, so that a crash leaves no partial file. An earlier checkpoint
     of the same step is replaced only when the new one is complete. Frozen tensors that are
     identical on all workers are stored only in ``mean.pt``, or in a ``frozen.pt`` on a node that
-    cannot see that file. So are the weights under ``quantized_gradients()``, where each rank has a
-    file for its residuals, and each disk has one ``optimizer.pt``.
+    cannot see that file. So are the weights under ``auto()``, ``quantized_gradients()`` and
+    ``low_rank_gradients()``, where each rank has a file for its residuals, and each disk has one
+    ``optimizer.pt``.
 """
 
 import copy
@@ -71,7 +72,11 @@ def save(
 
 
 def _save(
-    model: nn.Module, optimizer: ConsensusOptimizer, extra: Any, evaluate: Any, folder: Path
+    model: nn.Module,
+    optimizer: ConsensusOptimizer,
+    extra: object,
+    evaluate: Callable[[], object] | None,
+    folder: Path,
 ) -> None:
     if optimizer.workers.is_left_out:
         return
@@ -148,8 +153,8 @@ def _load(
     number, files = _file_index(model, optimizer)
     with raise_on_all_ranks(transport, f"load {state}"):
         saved = read(state / _COMPLETE)
-        paths = [state / worker_name(each, saved) for each in range(saved)]
-        present = [each for each in paths if each.exists()]
+        paths = [state / worker_name(index, saved) for index in range(saved)]
+        present = [file for file in paths if file.exists()]
         path = paths[number % saved]
         if present and path not in present and not _has_private(model, optimizer):
             # In an elastic job ranks change, and a node's disk has one file.
@@ -256,7 +261,7 @@ def _extra_parameters(model: nn.Module, optimizer: ConsensusOptimizer) -> nn.Par
 def _file_index(model: nn.Module, optimizer: ConsensusOptimizer) -> tuple[int, int]:
     """Return the index of this rank's file, and the number of files; a collective call.
 
-    The ranks of a worker share one, unless they have tensors or residuals of their own.
+    The ranks of a worker share one file, unless they have tensors or residuals of their own.
     """
     transport = optimizer.transport
     has_own = _has_private(model, optimizer) or optimizer.workers.identical is not None
@@ -278,7 +283,7 @@ def _step_folder(folder: str | Path, step: int) -> Path:
 
 
 def _states(folder: str | Path) -> dict[int, Path]:
-    """Return the complete states in a folder by their steps; the folder itself may be one."""
+    """Return the complete checkpoints in a folder by their steps; the folder itself may be one."""
     folder = drafts.current(Path(folder))
     states: dict[int, Path] = {}
     for entry in sorted(folder.glob("*step-*")):
@@ -293,7 +298,7 @@ def _states(folder: str | Path) -> dict[int, Path]:
 
 
 def _find(folder: str | Path, step: int | None, transport: Transport) -> Path:
-    """Return the state of a step, or the latest one that all ranks have."""
+    """Return the checkpoint's folder for a step, or for the latest step that all ranks have."""
     with raise_on_all_ranks(transport, f"read {folder}"):
         states = _states(folder)
     if step is None:
@@ -325,8 +330,11 @@ def _check(optimizer: ConsensusOptimizer, call: str) -> None:
         )
 
 
-def _check_readable(transport: Transport, **parts: Any) -> None:
-    """Raise on all ranks if one could not read its state back; ``TypeError`` on that rank."""
+def _check_readable(transport: Transport, **parts: object) -> None:
+    """Raise on all ranks if any rank would be unable to read its saved state back.
+
+    That rank raises ``TypeError``, and the others raise ``RuntimeError``.
+    """
     try:
         with raise_on_all_ranks(transport, "save"):
             for name, part in parts.items():

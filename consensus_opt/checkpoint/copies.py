@@ -1,4 +1,4 @@
-"""Puts a draft's files in the place of earlier ones, with their modes, groups and symbolic links.
+"""Replaces files by those of a draft, and keeps their modes, groups and symbolic links.
 
 A mount may refuse to rename, to link, or to change a mode or a group. Each of these is tried, and
 what remains in the end is a plain copy.
@@ -19,10 +19,10 @@ _ANY_NAME = re.compile(".+")
 
 def walk(folder: Path, names: re.Pattern[str], within: str = "") -> Iterator[Path]:
     """Yield the files and subfolders whose relative paths match; a subfolder follows its files."""
-    for each in folder.glob("*"):  # nothing for a file, or a folder that cannot be listed
-        if names.fullmatch(within + each.name):
-            yield from walk(each, names, f"{within}{each.name}/")
-            yield each
+    for entry in folder.glob("*"):  # nothing for a file, or a folder that cannot be listed
+        if names.fullmatch(within + entry.name):
+            yield from walk(entry, names, f"{within}{entry.name}/")
+            yield entry
 
 
 def create(file: Path, mode: int) -> IO[bytes]:
@@ -62,7 +62,7 @@ def make_private_folder(new: Path, like: Path) -> None:
 
 
 def copy(source: Path, target: Path) -> None:
-    """Write a file's bytes into ``target``, but not into other hard links to that."""
+    """Write a file's bytes into ``target``, and leave other hard links to the target unchanged."""
     if target.exists() and target.stat().st_nlink > 1:
         target.unlink()
     is_new = not target.exists()
@@ -100,6 +100,7 @@ def replace_files(draft: Path, folder: Path, saved: re.Pattern[str]) -> None:
         elif old.exists():
             if take_access(new, old) or old.stat().st_nlink > 1:
                 old.resolve().unlink()
-            else:  # only this very file can have its group and mode
+            # A new file could not get this group and mode, so the old file is emptied and reused.
+            else:
                 old.write_bytes(b"")
     link_files(draft, folder)

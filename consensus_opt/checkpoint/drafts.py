@@ -1,10 +1,13 @@
 """Drafts of files and folders, so that a kill or a full disk always leaves one whole checkpoint.
 
+A *draft* is a hidden copy that is written first, and replaces its *target* only once it is
+complete. Each save has a random ID, its *mark*. A save uses these hidden files:
+
 ::
 
     .NAME.MARK.draft          the new file or folder of the save with this mark
     .NAME.MARK.HOST-ID.lock   a file that a process keeps locked while it saves
-    .NAME.MARK.ready          the folder's draft is complete, and other disks may not have declared
+    .NAME.MARK.ready          the folder's draft is complete, but may not be current on all disks
     .NAME.current             names the save while the complete draft is copied over NAME
 
 A NAME that is too long for these files is cut, and ends in its hash.
@@ -35,7 +38,7 @@ _HIDDEN = re.compile(
     r"\.(?P<stem>.*)\.(?P<mark>[0-9a-f]{14})\.(draft|ready|\w{8}-\w{8}\.lock)", re.DOTALL
 )
 _ADDED_BYTES = 39
-"""The name of a lock is so much longer than that of its target."""
+"""The name of a lock is this many bytes longer than the name of its target."""
 _SHORTENED = re.compile(r".*~[0-9a-f]{16}", re.DOTALL)
 _USUAL_LIMITS = {"PC_NAME_MAX": 255, "PC_PATH_MAX": 4096}
 _LONGEST_SAVE = 24 * 3600
@@ -96,12 +99,13 @@ class Draft(NamedTuple):
     def locks(self) -> list[Path]:
         """Return the locks of all processes that take part in this save on this disk."""
         prefix = self._prefix
-        return sorted(each for each in self.home.glob(".*.lock") if each.name.startswith(prefix))
+        return sorted(lock for lock in self.home.glob(".*.lock") if lock.name.startswith(prefix))
 
     def make_ready(self, saved: str) -> None:
-        """Say that this disk's draft is complete. From now on, any disk may make the save current.
+        """Record that this disk's draft is complete. From now on, any disk may make it current.
 
-        Until :meth:`settle`, only all disks together can tell whether the draft counts.
+        Until :meth:`settle`, only all disks together can tell whether the draft counts. ``saved``
+        is as for :meth:`make_current`.
         """
         with copies.create(self._ready, 0o600) as file:
             file.write(saved.encode())
@@ -124,7 +128,8 @@ class Draft(NamedTuple):
     def make_current(self, saved: str = "") -> None:
         """Declare the draft complete: loads read it from now on, until it is removed.
 
-        ``saved`` matches the files that it replaces in a folder, so that any save can finish that.
+        ``saved`` is a regular expression for the files that the draft replaces in a folder. It is
+        stored, so that any later save can finish the replacement.
         """
         with copies.create(_pointer(self.home, self.name), 0o600) as file:
             file.write(f"{self.mark} {saved}".encode())
@@ -140,7 +145,8 @@ class Draft(NamedTuple):
             return False
         if self.path.is_dir():
             return self.target.is_dir()  # the user may have deleted the checkpoint
-        return _is_cut_copy(self.target, self.path)  # or may have saved another file there
+        # The user may have saved another file there since, so the target has to be a partial copy.
+        return _is_cut_copy(self.target, self.path)
 
     def copy_to_target(self) -> None:
         if self.path.is_dir():
@@ -161,7 +167,10 @@ class Draft(NamedTuple):
 
 
 def current(path: Path) -> Path:
-    """Return where a file or a checkpoint is whole, also after a kill during its replacement."""
+    """Return the path from which to read a file or a checkpoint.
+
+    That is ``path`` itself, or its draft if a process was killed while it replaced ``path``.
+    """
     real = path.resolve()
     for home, name in (real.parent, real.name), (real, ""):
         draft = Draft(home, name, _current_mark(home, name))
@@ -173,19 +182,19 @@ def current(path: Path) -> Path:
 def in_folder(home: Path) -> dict[Draft, list[Path]]:
     """Return the saves that have hidden files in a folder, each with its locks."""
     locks: dict[Draft, list[Path]] = defaultdict(list)
-    for each in home.glob(".*"):
-        if found := _HIDDEN.fullmatch(each.name):
+    for entry in home.glob(".*"):
+        if found := _HIDDEN.fullmatch(entry.name):
             draft = Draft(home, _name_of(home, found["stem"]), int(found["mark"], 16))
-            locks[draft] += [each] if each.suffix == ".lock" else []
+            locks[draft] += [entry] if entry.suffix == ".lock" else []
     return locks
 
 
 def clear_killed_saves(own: Draft, *, of_any_host: bool = False, all_agree: bool = False) -> None:
     """Finish or remove the killed saves beside this one.
 
-    A lock may be invisible on other hosts. So unless ``of_any_host`` is set, their saves count as
-    killed only if they are old, or write where this one does. An unsettled draft stays, unless the
-    disks have just compared theirs, so that they ``all_agree``.
+    A lock may be invisible on other hosts. So the save of another host counts as killed only if it
+    is old, if it has the same target as ``own``, or if ``of_any_host`` is set. An unsettled draft
+    stays, unless ``all_agree`` says that the disks have just compared their drafts.
     """
     own_targets = (own.target, own.home) if own.target.is_dir() else (own.target,)
     own_stem = _stem(own.home, own.name)  # the name of a target that does not exist yet
@@ -269,6 +278,7 @@ def _current_mark(home: Path, name: str) -> int:
 
 
 def _is_cut_copy(file: Path, original: Path) -> bool:
+    """Tell whether ``file`` is a copy of ``original`` that was cut off before its end."""
     if not (file.is_file() and original.is_file()):
         return False
     size = file.stat().st_size

@@ -1,4 +1,7 @@
-"""Writes single files as a whole, and reads them: that runs no code, and names a damaged one."""
+"""Writes a file completely or not at all, and reads it safely.
+
+Reading runs no code from the file, and an error names the file if it is damaged.
+"""
 
 import io
 import os
@@ -18,7 +21,8 @@ from consensus_opt.checkpoint.marks import new_mark
 
 _PLAIN = (type(None), bool, int, float, str, np.float32, np.float64, np.int64, torch.Tensor)
 _UNZIPPED_START = b"\x80\x02\x8a\x0a"
-"""How torch's format without checksums begins, which DeepSpeed's fast writer can use."""
+"""The first bytes of torch's older format, without checksums. DeepSpeed's fast writer can use it.
+"""
 _CHUNK_BYTES = 2**24
 
 
@@ -34,7 +38,7 @@ def allowing_numpy() -> AbstractContextManager[None]:
 
 
 def stand_in(missing: Path, present: list[Path], worker: int) -> Path:
-    """Return the files from which a worker resumes if its own were lost with a disk, and say so."""
+    """Return another worker's path to resume from, and warn that this worker's own is missing."""
     found = present[worker % len(present)]
     warn(
         f"the worker in {missing} is missing, as after the loss of a disk. This one takes the "
@@ -53,7 +57,7 @@ def read(path: str | Path | IO[bytes], mmap: bool | None = None) -> Any:
 
 
 def intact(path: Path, with_tensors: bool = True) -> Path:
-    """Return where to read a file of ``torch.save``, and raise if it is cut or garbled."""
+    """Return where to read a file of ``torch.save``, and raise if it is truncated or corrupted."""
     path = drafts.current(path)
     with path.open("rb") as file, naming(path):
         check_archive(file, with_tensors)
@@ -93,7 +97,7 @@ def read_number(path: Path) -> int:
         return int(drafts.current(path).read_bytes()) if path.is_file() else 0
 
 
-def write(path: str | Path, data: Any) -> None:
+def write(path: str | Path, data: object) -> None:
     """Save tensors and plain types as ``torch.save`` does, but completely or not at all."""
     try:
         with replacing(Path(path)) as file:
@@ -106,13 +110,18 @@ def write(path: str | Path, data: Any) -> None:
 
 @contextmanager
 def replacing(path: Path) -> Iterator[IO[bytes]]:
-    """Yield a draft that replaces ``path`` when the block ends, with its mode, group and link."""
+    """Yield an open draft that replaces ``path`` when the block ends.
+
+    The file keeps its mode and its group, and a symbolic link to it stays in place.
+    """
     real = path.resolve()
     is_new = _is_absent(path)
     is_writable_file = is_new or (path.is_file() and os.access(path, os.W_OK))
     draft = drafts.Draft(real.parent, real.name, new_mark())
     if not (is_writable_file and os.access(real.parent, os.W_OK) and draft.fits()):
-        with path.open("wb") as file:  # a device or a folder without drafts; or torch.save's error
+        # No draft is possible for a device, or in a folder that takes no new files. If the file
+        # itself is not writable, this raises the error that torch.save would raise.
+        with path.open("wb") as file:
             yield file
         return
     drafts.clear_killed_saves(draft)

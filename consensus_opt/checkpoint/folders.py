@@ -1,10 +1,10 @@
 """How all ranks save into one folder: in place if it is new, and otherwise through a draft.
 
-The ranks may share one disk or have several. On each disk, one of them does what has to be done
-once. It is the one whose lock has the first name there.
+The ranks may share one disk or have several. On each disk, one rank *leads*: it does what has to be
+done only once. The leader is the rank whose lock file comes first in alphabetical order.
 
-No disk makes its draft current before all drafts are complete. So after a kill between two disks,
-the next save or load makes it current on the others too.
+No disk makes its draft current (see ``drafts``) before all drafts are complete. So if the job is
+killed when only some disks have done so, the next save or load makes it current on the others too.
 """
 
 import errno
@@ -27,7 +27,8 @@ class Ranks(NamedTuple):
     """The ranks that save or load together.
 
     Attributes:
-        together: Given what a block does, waits for all after it, and raises its error on all.
+        together: Returns a block at whose end the ranks wait for each other. An error in the block
+            is raised on all ranks. The argument says what the block does, for the error message.
         largest: Returns the largest of the ranks' numbers.
     """
 
@@ -40,8 +41,8 @@ class Save(NamedTuple):
 
     Attributes:
         target: The folder to write, which exists.
-        mark: The mark of its files.
-        leads_disk: Whether this is the one rank that acts for all with the same disk.
+        mark: The ID of this save, which all its files carry.
+        leads_disk: Whether this rank acts for all ranks that share its disk.
     """
 
     target: Path
@@ -77,7 +78,8 @@ def saving(
         folder: The folder of the checkpoint.
         saved: Matches the relative paths of its files and subfolders. All else is the user's.
         ranks: The ranks that save. The block has to end with a wait for all of them.
-        drafts_inside: Whether hidden files go into the folder, because its parent is not ours.
+        drafts_inside: Whether hidden files go into the folder itself, because its parent belongs to
+            someone else.
     """
     what = f"write {folder}"
     mark = ranks.largest(new_mark())
@@ -121,18 +123,18 @@ def before_load(folder: Path, ranks: Ranks) -> None:
 
 
 def catch_up(homes: Iterable[Path], ranks: Ranks) -> None:
-    """Make the drafts in these folders current that another disk has made so; collective."""
+    """Make a draft in these folders current if it is current on any other disk; collective."""
     found: list[drafts.Draft] = []
     for home in homes:
         with suppress(OSError):  # the save or the load says what is wrong with the folder
-            found += [each for each in drafts.in_folder(home) if each.is_unsettled()]
-    marks = {each.mark for each in found if each.is_declared()}
+            found += [draft for draft in drafts.in_folder(home) if draft.is_unsettled()]
+    marks = {draft.mark for draft in found if draft.is_declared()}
     while mark := ranks.largest(max(marks, default=NO_MARK)):
         marks.discard(mark)
         with ranks.together("complete a save that was interrupted"):
-            for each in found:
-                if each.mark == mark:
-                    each.catch_up()
+            for draft in found:
+                if draft.mark == mark:
+                    draft.catch_up()
 
 
 def _draft_of(folder: Path, mark: int, inside: bool) -> drafts.Draft:
@@ -146,15 +148,15 @@ def _draft_of(folder: Path, mark: int, inside: bool) -> drafts.Draft:
 
 
 def _prepare(draft: drafts.Draft, saved: re.Pattern[str]) -> bool:
-    """Clear what killed saves have left, and tell whether the folder holds an earlier one."""
+    """Clear what killed saves have left; tell whether the folder holds an earlier checkpoint."""
     folder = draft.target
     interrupted_saves.clear(folder)
     drafts.clear_killed_saves(draft, all_agree=True)
     folder.mkdir(exist_ok=True)
     earlier = list(copies.walk(drafts.current(folder), saved))
-    for each in folder, *earlier:
-        if each.exists() and not os.access(each, os.W_OK):
-            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(each))
+    for path in folder, *earlier:
+        if path.exists() and not os.access(path, os.W_OK):
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path))
     return bool(earlier)
 
 
@@ -163,7 +165,8 @@ def _discarding(draft: drafts.Draft) -> Iterator[None]:
     """Remove the draft if the block fails on all ranks: it may have filled the disk."""
     try:
         yield
-    except PeerError:  # the ranks that this one has lost may go on with the draft
+    # The ranks that this rank has lost contact with may go on with the draft, so it stays.
+    except PeerError:
         raise
     except Exception:
         with suppress(OSError):

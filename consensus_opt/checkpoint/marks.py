@@ -1,4 +1,4 @@
-"""The mark that all files of one save carry, so that a load can tell them from those of another.
+"""The *mark*: a random ID that all files of one save carry, so that a load never mixes saves.
 
 It is an attribute of the saved dict, as torch's versions of modules are. So the keys stay those
 that other programs expect, and a program that saves the loaded entries again does not pass it on.
@@ -18,7 +18,7 @@ _ATTRIBUTE = "_consensus_save"
 
 
 def new_mark() -> int:
-    """Return a random number that a float64 holds; the script's generators stay as they are."""
+    """Return a new mark that fits into a float64, without touching the script's random state."""
     return 1 + secrets.randbits(52)
 
 
@@ -39,5 +39,5 @@ def marked(state: Mapping[str, Any], mark: int) -> dict[str, Any]:
 
 
 def mark_of(state: object) -> int:
-    """Return the mark of what a file held."""
+    """Return the mark of an object that was read from a file, or ``NO_MARK``."""
     return int(getattr(state, _ATTRIBUTE, NO_MARK))

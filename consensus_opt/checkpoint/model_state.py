@@ -27,7 +27,8 @@ _SMALL = 1024
 def common(state: State, transport: Transport, keep: Iterable[Tensor] = ()) -> dict[str, int]:
     """Return by name the fingerprints of tensors that are identical on all ranks; collective.
 
-    Names and shapes may differ between workers. Each saves the tensors of ``keep`` in any case.
+    Names and shapes may differ between workers. The tensors of ``keep`` are never in the result, so
+    each worker saves them in its own file.
     """
     kept = {tensor.data_ptr() for tensor in keep}
     own = {
@@ -49,7 +50,10 @@ def omit(state: State, fingerprints: Mapping[str, int]) -> State:
 
 
 def omit_from_optimizer(saved: State, fingerprints: Mapping[str, int]) -> State:
-    """Do the same for tensors that have just been hashed, which takes as long as writing them."""
+    """Like :func:`omit`, for an optimizer's state dict whose tensors have just been hashed.
+
+    The fingerprints are not checked again, because hashing takes as long as writing.
+    """
     placeholders = {name: f"{_OMITTED}{number}" for name, number in fingerprints.items()}
     return into_optimizer(saved, of_optimizer(saved) | placeholders) if placeholders else saved
 
@@ -60,7 +64,10 @@ def omitted(state: State) -> list[str]:
 
 
 def fill(state: State, source: State) -> list[str]:
-    """Put omitted tensors back from ``source``; return the names of those it lacks or changed."""
+    """Put the omitted tensors back from ``source``, in place.
+
+    Return the names of the tensors that ``source`` lacks, or has with other values.
+    """
     names = _match(state, source)
     wrong = []
     for name in omitted(state):
@@ -71,16 +78,16 @@ def fill(state: State, source: State) -> list[str]:
 
 
 def of_optimizer(saved: State) -> State:
-    """Return what an optimizer's state dict holds for its parameters, as a model's would."""
-    held = {index: each for index, each in saved.get("state", {}).items() if type(each) is dict}
+    """Return the per-parameter state of an optimizer's state dict, flat, by ``"INDEX.KEY"``."""
+    held = {index: entry for index, entry in saved.get("state", {}).items() if type(entry) is dict}
     return {f"{index}.{key}": value for index in held for key, value in held[index].items()}
 
 
 def into_optimizer(saved: State, values: State) -> State:
     """Return an optimizer's state dict with other values; the reverse of :func:`of_optimizer`."""
     held = {
-        index: {key: values[f"{index}.{key}"] for key in each} if type(each) is dict else each
-        for index, each in saved.get("state", {}).items()
+        index: {key: values[f"{index}.{key}"] for key in entry} if type(entry) is dict else entry
+        for index, entry in saved.get("state", {}).items()
     }
     return saved | {"state": held} if held else saved
 
@@ -122,7 +129,10 @@ def renamed(state: State, model: nn.Module) -> State:
 
 
 def fingerprint(name: str, value: Any) -> int:
-    """Hash a tensor's name, layout and bits into 52 bits, which a float64 holds; else -1."""
+    """Hash a tensor's name, layout and bits into 52 bits, which a float64 holds.
+
+    The result is -1 for anything but a plain dense tensor.
+    """
     if not _is_dense(value):
         return -1
     header = f"{name} {value.dtype} {tuple(value.shape)}"
@@ -139,7 +149,10 @@ def _is_dense(value: Any) -> bool:
 
 
 def _match(saved: Iterable[str], current: Iterable[str]) -> dict[str, str]:
-    """Map saved names to current ones that differ only in wrappers; several such, in order."""
+    """Map each saved name to the current name that differs from it only in wrappers.
+
+    If several names differ only in wrappers, they are paired in their order.
+    """
     candidates = defaultdict(list)
     for name in current:
         candidates[_bare(name)].append(name)

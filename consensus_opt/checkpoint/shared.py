@@ -40,7 +40,8 @@ def write_mean(optimizer: ConsensusOptimizer, saving: Save, mean: dict[str, Any]
 def write_optimizer(optimizer: ConsensusOptimizer, saving: Save) -> dict[str, Any]:
     """Write the optimizer's tensors that all workers have, and return the rest; collective."""
     saved = optimizer.state_dict()
-    if optimizer.workers.rounds is not None:  # their states differ, so no message has to ask
+    # With local steps the workers' states differ, so there is no need to compare them.
+    if optimizer.workers.rounds is not None:
         return saved
     held = model_state.of_optimizer(saved)
     identical = model_state.common(held, optimizer.transport)
