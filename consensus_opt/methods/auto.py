@@ -1,4 +1,4 @@
-"""The settings of ``auto()``; ``gradient_sync/auto/`` carries them out."""
+"""The settings of ``auto()``, which the code in ``gradient_sync/auto/`` follows."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -7,12 +7,12 @@ from consensus_opt.errors import not_negative, positive
 from consensus_opt.migrations.pickles import upgrade_auto
 
 MAX_GAP = 0.03
-"""By default, the loss may end this much above DDP's."""
+"""The default of ``max_gap``: by how much the final loss may exceed DDP's."""
 
 
 @dataclass(frozen=True)
 class Auto:
-    """The settings of ``auto()``, which explains them."""
+    """The settings of ``auto()``. That function's docstring explains them."""
 
     max_gap: float = MAX_GAP
     link: float | None = None

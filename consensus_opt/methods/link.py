@@ -21,7 +21,7 @@ _FIRST_ROUNDS = 3
 _LEAST_TRANSFER = 0.1
 """At least this share of a round is put down to its bytes, which bounds the bandwidth."""
 _GROWTH = 4
-"""Set: one round raises the round trip by at most this factor."""
+"""Not tuned: one round raises the estimate of the round trip by at most this factor."""
 
 
 class RoundTimes(NamedTuple):

@@ -1,4 +1,4 @@
-"""The settings of ``low_rank_gradients()``; ``gradient_sync/low_rank/`` carries them out."""
+"""The settings of ``low_rank_gradients()``, which ``gradient_sync/low_rank/`` follows."""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -8,7 +8,7 @@ from consensus_opt.errors import integer_field, positive
 
 @dataclass(frozen=True)
 class LowRank:
-    """The control of ``low_rank_gradients()``, which explains its arguments."""
+    """The settings of ``low_rank_gradients()``. That function's docstring explains them."""
 
     tolerance: float = 1.0
     share: float | None = None
