@@ -13,7 +13,7 @@ _SITE = str(Path(__file__).absolute().with_name("site"))
 _OPTIONS = "PYTHON_CONSENSUS_OPT"
 """The deepspeed launcher exports this to all nodes, because its name begins with PYTHON."""
 _NEW_STORES = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE"
-"""Without it, the ranks that torchrun restarts find the addresses of the dead ones in its store."""
+"""Without this variable, restarted ranks find the dead ranks' addresses in torchrun's store."""
 _ISOLATED = re.compile(r"python[\d.]*( -[bBOPsu]+)* -[bBOPsu]*[EIS]")
 """Matches a Python with a flag that makes it ignore ``PYTHONPATH`` or ``sitecustomize``."""
 _CHECK = """import sys
@@ -136,7 +136,7 @@ def run(
 
 
 def _check_method(text: str) -> None:
-    """Exit if the text describes no method. Another process finds out, because it needs torch."""
+    """Exit if the text describes no method. A subprocess parses it, because parsing needs torch."""
     if text == "auto":  # the usual command need not wait seconds for that process
         return
     root = str(Path(__file__).absolute().parents[2])
@@ -146,7 +146,7 @@ def _check_method(text: str) -> None:
 
 
 def _encoded(text: str) -> str:
-    """Return hexadecimal digits, because ssh, pdsh and srun each interpret other characters."""
+    """Encode a text in hexadecimal, because ssh, pdsh and srun interpret special characters."""
     return os.fsencode(text).hex()
 
 

@@ -1,15 +1,19 @@
 """Local steps under ``consensus-opt run``, for a script with ``torch.distributed.checkpoint``.
 
-That library takes replicas to be identical, and lets each write some of the tensors. It also loads
-exactly the keys that a new optimizer has, and these do not include the clock.
+That library assumes that replicas are identical, and lets each replica write some of the tensors,
+which would mix the state of different workers. It also loads only the keys that a new optimizer
+has, and those do not include the clock (the count of steps that we store with the optimizer).
 """
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch.optim import Optimizer
 
 from consensus_opt.optimizer import KEY
 from consensus_opt.patching import wrap_after_import
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 
 def install() -> None:
@@ -19,12 +23,17 @@ def install() -> None:
     wrap_after_import(planners, "create_default_local_load_plan", _load_clock_if_saved)
 
 
-def _save_worker_0(original: Any, all_plans: Any, *_: Any, **__: Any) -> Any:
+def _save_worker_0(original: Callable[..., Any], all_plans: Any, *_: object, **__: object) -> Any:
+    """Let the lowest rank write every replicated tensor, so that all come from worker 0."""
     return original(all_plans, save_to_lowest_rank=True)
 
 
 def _load_clock_if_saved(
-    original: Any, state_dict: dict[str, Any], metadata: Any, *args: Any, **kwargs: Any
+    original: Callable[..., Any],
+    state_dict: dict[str, Any],
+    metadata: Any,
+    *args: Any,
+    **kwargs: Any,
 ) -> Any:
     """Plan a load that also accepts the checkpoint of a job without the prefix."""
     missing = state_dict.keys() - metadata.state_dict_metadata.keys()
@@ -40,5 +49,8 @@ def ask_for_clock(optimizer: Optimizer) -> None:
 
 
 def _add_entry(optimizer: Optimizer) -> None:
-    """Add it to the group itself: of a flattened state, torch loads only the keys of the group."""
+    """Add the clock's key to the first parameter group itself, and not only to the state dict.
+
+    From a flattened state, torch loads only the keys that the group has.
+    """
     optimizer.param_groups[0].setdefault(KEY, "")

@@ -1,10 +1,13 @@
-"""Under ``consensus-opt run``, a hidden ConsensusOptimizer takes the steps of the script's own.
+"""Under ``consensus-opt run``, a hidden ConsensusOptimizer takes the script's optimizer steps.
 
-It adopts the script's optimizer in the first step. By then the model is wrapped and the checkpoint
-is loaded, in whatever order the script does that, and the optimizer keeps its identity and class.
+It is hidden because the script never sees it: the script's optimizer keeps its identity and class,
+and only its ``step()`` is redirected. The hidden optimizer adopts (wraps) the script's optimizer in
+the first step. By then the model is wrapped and the checkpoint is loaded, in whatever order the
+script does that.
 
-Step hooks cannot do this: a method changes settings for the update alone, and ``GradScaler`` does
-not call ``step()`` on a rank that overflows, for which the other ranks wait in the round.
+Step hooks could not replace the redirection. A method changes settings for the update alone. And
+``GradScaler`` does not call ``step()`` on a rank that overflows, although the other ranks wait for
+that rank in the round.
 """
 
 import threading
@@ -32,7 +35,9 @@ from consensus_opt.worker.engine import Engine
 
 
 class HiddenOptimizer(ConsensusOptimizer):
-    """Runs the job's method for an optimizer of the script, whose hooks keep this one alive.
+    """Runs the job's method for one optimizer of the script.
+
+    The hooks that it registers on the script's optimizer keep it alive.
 
     The script's checkpoints get the clock and the controller's state, as text in the first
     parameter group. The method's tensors differ from worker to worker, so they are left out.
@@ -50,8 +55,8 @@ class HiddenOptimizer(ConsensusOptimizer):
         self._load(carried)
         self.workers.expect_averaged_gradients()
         if self._saves_clock:
-            for each in {optimizer, *_sharing_groups(optimizer)}:
-                each.register_state_dict_post_hook(self._add_clock)
+            for saved_optimizer in {optimizer, *_sharing_groups(optimizer)}:
+                saved_optimizer.register_state_dict_post_hook(self._add_clock)
         optimizer.register_load_state_dict_post_hook(self._after_load)
         job.follow(self)
 
@@ -62,7 +67,11 @@ class HiddenOptimizer(ConsensusOptimizer):
         self._load(state_dicts.take_carried(optimizer))
 
     def _load(self, carried: dict[str, Any] | None) -> None:
-        """Do not warn of the tensors that this text never has; a worker's file may bring them."""
+        """Load the state that a checkpoint has carried as text, if there is any.
+
+        That text never holds the method's tensors, and a worker's own file may still bring them, so
+        the warning about missing tensors is suppressed.
+        """
         if carried is not None:
             with warnings.catch_warnings():
                 warnings.filterwarnings("ignore", "training goes on without")
@@ -78,29 +87,39 @@ class HiddenOptimizer(ConsensusOptimizer):
 
 
 def _sharing_groups(optimizer: Optimizer) -> Iterator[Optimizer]:
-    """Yield the optimizers with the same parameter groups: a script saves SAM, and not its base."""
-    for each in instances(Optimizer):
-        has_hooks = "_optimizer_state_dict_post_hooks" in vars(each)
-        if has_hooks and vars(each).get("param_groups") is optimizer.param_groups:
-            yield each
+    """Yield the optimizers that share this optimizer's list of parameter groups.
+
+    A script with SAM, for example, saves the SAM wrapper and not the base optimizer inside it.
+    """
+    for other in instances(Optimizer):
+        has_hooks = "_optimizer_state_dict_post_hooks" in vars(other)
+        if has_hooks and vars(other).get("param_groups") is optimizer.param_groups:
+            yield other
 
 
 type Adopter = Callable[[Optimizer], HiddenOptimizer | None]
-"""Returns a hidden optimizer if it knows how these parameters are distributed; then collective."""
+"""A function that returns a hidden optimizer for an optimizer of the script.
+
+It returns None if it does not know how the parameters are distributed. Otherwise the call is
+collective.
+"""
 
 
 class _Thread(threading.local):
     is_in_step = False
-    """An optimizer that steps inside the step of another is a part of that one."""
+    """Whether a step is running. An optimizer that steps inside it counts as part of that step."""
 
 
 class Steps:
-    """Gives each step of the script's optimizers to its hidden one; ``STEPS`` is the only object.
+    """Passes each step of the script's optimizers to the hidden optimizer that has adopted it.
+
+    ``STEPS`` is the only instance.
 
     The wrappers of torch's functions get the original function as their first argument.
 
     Attributes:
-        adopters: They are offered each optimizer before its steps, until one of them takes it.
+        adopters: Each optimizer is offered to these functions before its steps, until one of them
+            adopts it.
     """
 
     _job: PrefixedJob
@@ -125,36 +144,57 @@ class Steps:
                 wrap(optimizer, "step", partial(self._step_of_object, optimizer))
 
     def assign(self, optimizer: Any, adopter: Callable[[Any], ConsensusOptimizer]) -> None:
-        """Let this adopter take an optimizer now, unless that has a hidden one."""
+        """Let this adopter adopt an optimizer now, unless it has a hidden optimizer already."""
         if self.hidden_of(optimizer) is None:
             stepping = _stepping(optimizer) or optimizer
             with own_weights():
                 self._hidden[stepping] = ref(adopter(stepping))
 
     def hidden_of(self, optimizer: Any) -> Any:
-        """Return the hidden optimizer that this one, or the one inside it, has so far."""
+        """Return the hidden optimizer of this optimizer or of the one that it wraps, or None."""
         return self._hidden.get(_stepping(optimizer) or optimizer, lambda: None)()
 
     def patch_class(self, original: Callable[..., None], optimizer: Optimizer) -> None:
-        """Wrap ``step`` where torch does, because schedulers and Accelerate replace an object's."""
+        """Redirect the ``step`` of an optimizer's class, right after torch has wrapped it.
+
+        The class is patched because schedulers and Accelerate replace the ``step`` of an instance.
+        """
         original(optimizer)
         self.redirect(type(optimizer))
 
     def redirect(self, kind: Any) -> None:
+        """Send the ``step`` of an optimizer class through this object, if it does not yet."""
         if not hasattr(kind.step, "is_redirected"):
             wrap(kind, "step", self._step)
             kind.step.is_redirected = True
 
-    def _step(self, original: Any, optimizer: Any, /, *args: Any, **kwargs: Any) -> Any:
+    def _step(
+        self, original: Callable[..., Any], optimizer: Optimizer, /, *args: Any, **kwargs: Any
+    ) -> Any:
         return self._take(optimizer, partial(original, optimizer), {}, args, kwargs)
 
-    def _step_of_object(self, optimizer: Any, original: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """An earlier scheduler's ``step`` holds torch's own function, so it becomes the update."""
+    def _step_of_object(
+        self, optimizer: Optimizer, original: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Take a step of an optimizer whose ``step`` was replaced before our patches came.
+
+        A scheduler's replacement holds torch's own function and so bypasses the patched class. The
+        hidden optimizer therefore calls the replacement as its update.
+        """
         return self._take(optimizer, original, {"step": original}, args, kwargs)
 
     def _take(
-        self, optimizer: Any, plain: Any, update: dict[str, Any], args: Any, kwargs: dict[str, Any]
+        self,
+        optimizer: Optimizer,
+        plain: Callable[..., Any],
+        update: dict[str, Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
     ) -> Any:
+        """Take a step through the hidden optimizer, or call ``plain`` if there is none.
+
+        ``update`` has attributes to set on the script's optimizer for the step.
+        """
         hidden = self.find(optimizer)
         with patched(self._thread, is_in_step=True):
             if hidden is None:
@@ -165,7 +205,14 @@ class Steps:
                 return hidden.step_scaled(scaling, *args, **kwargs)
 
     def step_or_skip(
-        self, original: Any, scaler: Any, optimizer: Any, state: Any, /, *args: Any, **kwargs: Any
+        self,
+        original: Callable[..., Any],
+        scaler: GradScaler,
+        optimizer: Optimizer,
+        state: dict[str, Any],
+        /,
+        *args: Any,
+        **kwargs: Any,
     ) -> Any:
         """After an overflow, skip this rank's update, but take part in the round."""
         hidden = self.find(optimizer)
@@ -215,15 +262,16 @@ def _stepping(optimizer: Any) -> Any:
     optimizer = getattr(optimizer, "__wrapped__", optimizer)
     if hasattr(getattr(type(optimizer), "step", None), "is_redirected"):
         return optimizer
-    found = [each for each in vars(optimizer).values() if isinstance(each, Optimizer)]
+    found = [value for value in vars(optimizer).values() if isinstance(value, Optimizer)]
     return _stepping(found[0]) if len(found) == 1 else None
 
 
 def _with_closure_run(optimizer: Optimizer, kwargs: dict[str, Any]) -> dict[str, Any]:
-    """Run a step's closure, and return keywords whose closure only repeats its loss.
+    """Run a step's closure now, and return keywords with a closure that only returns its loss.
 
-    Inside the step it would wait for the round in flight, and see rescaled hyperparameters. Only
-    torch's own optimizers are known to call a closure exactly once, before the update.
+    Inside the step the closure would wait for the round in flight, and see rescaled
+    hyperparameters. Only torch's own optimizers are known to call a closure exactly once, before
+    the update, so the keywords of other optimizers are returned unchanged.
     """
     is_from_torch = type(optimizer).__module__.startswith("torch.optim.")
     closure = kwargs.get("closure")
@@ -236,9 +284,10 @@ def _with_closure_run(optimizer: Optimizer, kwargs: dict[str, Any]) -> dict[str,
 
 @contextmanager
 def _unwrapped(optimizer: Optimizer) -> Iterator[dict[str, Any]]:
-    """Remove what the callers have set on an optimizer, and yield the part of ``GradScaler``.
+    """Temporarily remove the ``step`` and the ``GradScaler`` attributes set on an optimizer.
 
-    A ``step`` of the object itself has already run up to this point, and must not run twice.
+    Yield the attributes of ``GradScaler``. A ``step`` that was set on the instance, as by a
+    scheduler, has already run up to this point, and must not run twice.
     """
     own = vars(optimizer)
     removed = {name: own.pop(name) for name in ("step", *SCALER_ATTRIBUTES) if name in own}

@@ -1,8 +1,8 @@
 """``consensus-opt run`` under Horovod: ``hvd.DistributedOptimizer`` returns our optimizer.
 
-From then on, Horovod's collectives act like those of our adapter. They are wrapped as soon as
-Horovod is imported, because a script may import them by name. The adapter imports Horovod, so it is
-imported only when the script creates an optimizer.
+From then on, Horovod's collectives act like those of our adapter in ``engines/horovod/``. They are
+wrapped as soon as Horovod is imported, because a script may import them by name. The adapter
+imports Horovod, so it is imported only when the script creates an optimizer.
 """
 
 import os
@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial, wraps
 from inspect import getmodule, signature
 from threading import Timer, current_thread, main_thread
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from consensus_opt.backends import launcher
 from consensus_opt.backends.base import BackendTransport
@@ -38,6 +38,9 @@ lazy from consensus_opt.backends.horovod.tensors import without_equal
 lazy from consensus_opt.engines import horovod as hvd
 lazy from consensus_opt.engines.horovod.options import rules_of
 
+if TYPE_CHECKING:
+    from consensus_opt.optimizer import ConsensusOptimizer
+
 _REPLACED = ("broadcast_parameters", "join", "shutdown")
 """The functions of which the adapter has its own versions."""
 _DYNAMIC = "HOROVOD_DYNAMIC_PROCESS_SETS"
@@ -60,7 +63,8 @@ def _patch(job: PrefixedJob, horovod: Any) -> None:
     if _is_elastic():
         wrap(horovod.elastic, "run_fn", resets.run)
     if _is_elastic() or os.environ.get("HOROVOD_CROSS_SIZE", "1") != "1":
-        # Its 30 s are too few for a new worker's start, and for a stall with TCP's pause after it.
+        # Horovod's default of 30 s is too short for a new worker to start, and for a stalled link
+        # plus TCP's pause after it.
         os.environ.setdefault("HOROVOD_GLOO_TIMEOUT_SECONDS", str(max(300, 3 * patience())))
     for name in (*filter(needs_guard, dir(horovod)), *_REPLACED):
         _wrap_everywhere(horovod, name, partial(guards.call, name))
@@ -96,7 +100,11 @@ def _may_need_process_sets(job: PrefixedJob) -> bool:
 def _initialize(
     job: PrefixedJob, horovod: Any, original: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> None:
-    """Compare the ranks at once: beside a rank that lacks the variable, no call of Horovod ends."""
+    """Run ``hvd.init()``, and compare the ranks' options right after it.
+
+    A rank that was started without the prefix lacks ``HOROVOD_DYNAMIC_PROCESS_SETS``, and then no
+    call of Horovod would ever end.
+    """
     was_initialized = horovod.is_initialized()
     text = f"Rank {place().rank} waits in hvd.init() for a rank that is slow or {LACKS_COMMAND}."
     notice = Timer(_INIT_SECONDS, say, [text])
@@ -117,7 +125,10 @@ def _wrap_everywhere(horovod: Any, name: str, around: Callable[..., Any]) -> Non
 
 
 class _Guards:
-    """Guards the script's collectives, from our first optimizer until Horovod shuts down."""
+    """Sends the script's Horovod calls through the guards of ``backends/horovod/guards.py``.
+
+    The guards are active from our first optimizer until Horovod shuts down.
+    """
 
     def __init__(self, job: PrefixedJob, horovod: Any) -> None:
         self._job = job
@@ -151,7 +162,9 @@ class _Guards:
         if name in _REPLACED:
             return getattr(hvd, name)(*args, **kwargs)
         arguments = [*args, *kwargs.values()]
-        sets = (each for each in arguments if isinstance(each, self._horovod.ProcessSet))
+        sets = (
+            argument for argument in arguments if isinstance(argument, self._horovod.ProcessSet)
+        )
         ranks = next(sets, self._horovod.global_process_set).ranks
         with self._job.collectives.in_horovod(ranks, is_blocking="_async" not in name):
             return guarded(name, original, has_handles=True)(*args, **kwargs)
@@ -166,8 +179,11 @@ class _Guards:
         return last_rank
 
     def _take_means(self) -> None:
-        """A rank that has had no data for an optimizer lacks its common model; collective."""
-        own = {each.number: each for each in list(SUPERVISORS)}
+        """Renew the common model of each optimizer that has a supervisor on all ranks; collective.
+
+        A rank that has had no data for an optimizer lacks its common model.
+        """
+        own = {supervisor.number: supervisor for supervisor in list(SUPERVISORS)}
         of_ranks = backend.allgather_values(list(own), "optimizers")
         for number, supervisor in own.items():
             if all(number in numbers for numbers in of_ranks):
@@ -190,12 +206,18 @@ class _Guards:
 
 
 def _broadcast_unequal(original: Callable[..., Any], params: Any, root_rank: int) -> Any:
-    """Precede ``hvd.broadcast_parameters``, and leave out what all ranks have already."""
+    """Call ``hvd.broadcast_parameters`` without the tensors that are equal on all ranks already."""
     return original(without_equal(params), root_rank)
 
 
 def _create_optimizer(
-    job: PrefixedJob, guards: _Guards, resets: Resets, original: Any, /, *args: Any, **kwargs: Any
+    job: PrefixedJob,
+    guards: _Guards,
+    resets: Resets,
+    original: Callable[..., Any],
+    /,
+    *args: Any,
+    **kwargs: Any,
 ) -> Any:
     """Return our optimizer, or Horovod's if these arguments rule ours out; collective."""
     bound = signature(original).bind(*args, **kwargs)
@@ -240,7 +262,7 @@ def _create_optimizer(
     return optimizer
 
 
-def _follow(job: PrefixedJob, guards: _Guards, optimizer: Any) -> None:
+def _follow(job: PrefixedJob, guards: _Guards, optimizer: ConsensusOptimizer) -> None:
     across = optimizer.transport.levels()[-1].backend
     job.follow(optimizer, find_store=partial(_store_of_all_ranks, across))
     guards.activate()
@@ -271,9 +293,10 @@ def _store_of_all_ranks(across: str) -> Any:
 
 
 def _scripts_state(optimizer: Any, state: dict[str, Any]) -> Any:
-    """Return the same state as without the command. Local steps add their clock, as text.
+    """Return the state dict that the script would get without the prefix.
 
-    So does a job that has changed its method, which that text names.
+    Local steps add their clock to it, as text. A job that has changed its method also adds that
+    text, which then names the method.
     """
     if not optimizer.workers.own.needs_own_state:
         return optimizer.inner.state_dict()

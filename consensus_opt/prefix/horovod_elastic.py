@@ -1,8 +1,9 @@
 """``consensus-opt run`` under ``hvd.elastic``: the optimizers begin anew after each reset.
 
-A new worker knows nothing of the past. So before a reset the others give up their connections
-and the state of their method. Horovod then hands on the weights and the optimizer,
-and all ranks connect alike when they enter the script's function, with rank 0's method.
+Horovod resets a job when its set of hosts changes. A new worker knows nothing of the past, so
+before a reset the other workers give up their connections and the state of their method. Horovod
+then hands on the weights and the optimizer. When the ranks enter the script's training function,
+all of them connect in the same way, with rank 0's method.
 """
 
 from collections.abc import Callable
@@ -21,7 +22,12 @@ from consensus_opt.prefix.job import PrefixedJob
 
 
 class Resets:
-    """Follows the resets of a job; ``connect`` is collective, and prepares one optimizer."""
+    """Disconnects the optimizers of an elastic job before each reset, and connects them after it.
+
+    Args:
+        job: The job of this process.
+        connect: Connects one optimizer to the present ranks; collective.
+    """
 
     def __init__(self, job: PrefixedJob, connect: Callable[[Any], None]) -> None:
         self._job = job
@@ -33,7 +39,9 @@ class Resets:
         self._is_connected[optimizer] = False
         optimizer.register_step_post_hook(lambda stepped, *_: stepped._defer(self._enter))
 
-    def run(self, original: Any, function: Callable[..., Any], reset: Callable[[], None]) -> Any:
+    def run(
+        self, original: Callable[..., Any], function: Callable[..., Any], reset: Callable[[], None]
+    ) -> Any:
         """Stand in for the function behind the decorator ``hvd.elastic.run``."""
 
         @wraps(function)
@@ -62,7 +70,7 @@ class Resets:
                 self._connect(optimizer)
 
     def _average(self) -> None:
-        """Keep the progress of all workers, which still answer: Horovod would keep rank 0's."""
+        """Average the workers while all of them still answer; Horovod would keep only rank 0's."""
         for optimizer in list(self._is_connected):
             if optimizer.workers.has_rounds:
                 ConsensusOptimizer.synchronize(optimizer)
@@ -79,7 +87,7 @@ class Resets:
         ledger.restart()
 
 
-def _remove_hooks(optimizer: Any) -> None:
+def _remove_hooks(optimizer: ConsensusOptimizer) -> None:
     """Remove the hooks with which the prefix has followed an optimizer."""
     for kind in "step_pre", "step_post":
         hooks = getattr(optimizer, f"_optimizer_{kind}_hooks")

@@ -62,20 +62,29 @@ class PrefixedJob:
 
     Attributes:
         options: The options of the command.
-        is_on: Whether it takes over what the script trains, and does not only carry the patches.
+        is_on: Whether the job takes over the script's training. If not, the patches are installed
+            but leave the gradients alone.
         is_handled: Whether a patch has taken over the gradients, or has said why it does not.
         has_unreported_subgroup: Whether the script averages some gradients over a part of the
             ranks. These stay in full precision, which the next optimizer step reports.
         awaits_optimizer: Whether a DDP has averaged gradients before local steps have begun.
-        training: Follows the optimizers that take local steps.
+        training: Knows the length of training, and averages the workers in the last step.
         collectives: Counts the script's own collective calls.
         losses: Gives the script's losses to the records.
-        supervisors: For each optimizer that may take local steps, a weak reference to that.
+        supervisors: Maps each optimizer that may take local steps to a weak reference to its
+            ``Supervisor``.
         given_method: The method of the command, also after the job has fallen back on another.
     """
 
     def __init__(self, options: Options, process: PrefixedJob | None = None) -> None:
-        """A job beside that of the ``process`` shares what observes the script."""
+        """Create a job that is switched off.
+
+        Args:
+            options: The options that the job follows.
+            process: The job of the whole process, if the new job serves only one of our classes or
+                DeepSpeed's block. The two then share the observers of the script's collective calls
+                and losses, and the watchdog.
+        """
         self.is_on = False
         self.is_handled = False
         self.has_unreported_subgroup = False
@@ -100,11 +109,17 @@ class PrefixedJob:
         self.training = Training(options.total_steps, is_edited=options.may_change, kept=kept)
 
     def serving(self, framework: Any) -> PrefixedJob:
-        """Return the job that one of our classes has given to a framework's object, or this one."""
+        """Return the job that is responsible for an object of a framework, such as an Accelerator.
+
+        Our classes attach a job of their own to such objects. All other objects belong to this job.
+        """
         return getattr(framework, "consensus_job", None) or self
 
     def fall_back(self, reason: str) -> None:
-        """Go on with identical workers; each optimizer follows at the end of its next step."""
+        """Give up local steps for quantized gradients, and tell the user the reason.
+
+        Each optimizer changes its method at the end of its next step.
+        """
         if self.options.has_local_steps:
             self.is_handled = True
             self.options = replace(self.options, method=quantized_gradients(), may_change=False)
@@ -114,7 +129,11 @@ class PrefixedJob:
             )
 
     def keep_streaming(self, obstacle: str) -> None:
-        """Take the method of streaming that was named, whose stand-in cannot serve the job."""
+        """Use the streaming method that the user named, in place of low-rank gradients.
+
+        The prefix normally substitutes low-rank gradients for streaming, and ``obstacle`` says why
+        they cannot serve this job.
+        """
         if (named := self.options.streaming) is not None:
             self.options = replace(self.options, method=named, streaming=None)
             self.given_method = named
@@ -126,7 +145,7 @@ class PrefixedJob:
             say_on_rank_0(streaming.notice_of_choice(self.options.streaming))
 
     def begin_loop(self, done: int, total: float) -> None:
-        """Take note that a framework begins its loop, with so many steps done and in all."""
+        """Note that a framework begins its loop, with ``done`` of ``total`` steps taken."""
         self.training.begin_loop(done, total)
         run_log.begin_training()
         self._logs.begin_training()
@@ -143,7 +162,10 @@ class PrefixedJob:
         say_on_rank_0(f"{effect} {reason}.")
 
     def yield_to_script(self) -> None:
-        """Leave the job to the script's own method, and say so if the user has asked for more."""
+        """Leave the job to a method that the script sets up itself.
+
+        Tell the user if that overrides options of the command.
+        """
         self.is_handled = True
         UNDER_PREFIX.clear()
         options = self.options
@@ -154,7 +176,7 @@ class PrefixedJob:
             )
 
     def yield_to_block(self) -> None:
-        """Leave the method to the block in DeepSpeed's configuration."""
+        """Leave the method to the ``"consensus"`` block in DeepSpeed's configuration."""
         self.is_handled = True
         UNDER_PREFIX.clear()
         if self.options.names_method:
@@ -170,7 +192,8 @@ class PrefixedJob:
 
         Args:
             optimizer: If it may take local steps, it gets a supervisor.
-            weights: Those that hold the common model, if they are not the optimizer's parameters.
+            weights: The tensors that hold the common model, if they are not the optimizer's
+                parameters.
             find_store: Returns a store of all ranks, in a job without torch.distributed.
         """
         self.is_handled = True
@@ -204,7 +227,7 @@ class PrefixedJob:
             self._watchdog = Watchdog(self.collectives, find_store(), *place())
 
     def forget_optimizers(self) -> None:
-        """Leave the optimizers so far alone, which will be followed anew among other ranks."""
+        """Stop supervising all optimizers, which an elastic job follows anew after its reset."""
         for supervisor in list(SUPERVISORS):
             supervisor.remove()
         self.collectives.after_join()
@@ -213,7 +236,7 @@ class PrefixedJob:
         self._logs.begin_training()
 
     def add_sinks(self, optimizer: ConsensusOptimizer) -> None:
-        """Apply ``--records``, if it is given, to a further optimizer."""
+        """Apply ``--records``, if it is given, to one more optimizer, and count that optimizer."""
         monitor = optimizer.workers.monitor
         monitor.sinks = [*monitor.sinks, *self.sinks(self._optimizers)]
         self._optimizers += 1
@@ -277,15 +300,15 @@ class PrefixedJob:
         By default a worker is a node, according to the launcher or else to the ranks' hosts. On a
         single node each rank is a worker, because there would otherwise be nothing to quantize.
         """
-        ranks = [_Description(*json.loads(each)) for each in descriptions]
-        compare_options({rank: each.options for rank, each in enumerate(ranks)})
+        ranks = [_Description(*json.loads(text)) for text in descriptions]
+        compare_options({rank: description.options for rank, description in enumerate(ranks)})
         if self.options.replica_size is not None:
             return self.options.replica_size
-        local_sizes = {each.local_size for each in ranks}
+        local_sizes = {rank.local_size for rank in ranks}
         if len(local_sizes) == 1 and 1 < ranks[0].local_size < len(ranks):
             return "node"
         # Workers are equal blocks of consecutive ranks, and none of them may span two hosts.
-        machines = [each.machine for each in ranks]
+        machines = [rank.machine for rank in ranks]
         block_sizes = [len(list(block)) for _, block in groupby(machines)]
         size = math.gcd(*block_sizes)
         return size if size < len(ranks) else 1

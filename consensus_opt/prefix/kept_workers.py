@@ -32,7 +32,7 @@ def in_folder(folder: str) -> KeptWorkers:
 
 
 class KeptWorkers:
-    """Saves the workers of each training; those of later optimizers go to numbered folders."""
+    """Saves the workers' weights. The first save goes to ``FOLDER``, later ones to ``FOLDER_N``."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder

@@ -26,7 +26,7 @@ from consensus_opt.prefix.notices import explain_long_wait, say_on_rank_0
 from consensus_opt.prefix.parameter_keys import by_parameter
 
 _FEW_STEPS = 16
-"""A saved model may lack so many of the last steps. Rarer rounds need the length of training."""
+"""A saved model may lack this many final steps. Rarer means require the length of training."""
 _SAVES_OWN = " What the script saves before that is worker 0's model."
 _GOES_ON = (
     "Training goes on after step {}, which should have been its last, so the workers differ "
@@ -48,11 +48,11 @@ class _Progress:
     Attributes:
         clock: Its clock after its latest step.
         training_step: The largest clock at that time of the optimizers that train beside it.
-        of_others: The largest clock that another optimizer has reached since then.
+        of_others: The largest clock that another optimizer has reached since its latest step.
         last_step: The step with which training should end, if that is known.
         loop: The number of the framework's loop from which it has its ``last_step``.
         needs_average: Whether the workers differ, and no later optimizer has taken over.
-        method: That of its latest step, if that was a local one.
+        method: The method of its latest step, if that was a local step.
     """
 
     clock: int = 0
@@ -68,7 +68,7 @@ class _Progress:
         return self.last_step is not None and self.clock >= self.last_step
 
     def saved_model(self) -> str:
-        """Return the summary's sentence on the saved model, if it needs one of the prefix."""
+        """Return the summary's sentence about the model that was saved, or an empty text."""
         if self.method is None:
             return ""
         if has_common_model(self.method):
@@ -96,8 +96,11 @@ class _Progress:
 class Training:
     """The optimizers that take local steps in this process, and the length of their training.
 
-    A script that ``is_edited`` for our classes or DeepSpeed's block can ask for the mean itself.
-    ``kept`` saves the workers before they are averaged.
+    Args:
+        total_steps: The number of the last step, if the user has given it.
+        is_edited: Whether the script uses our classes or DeepSpeed's ``"consensus"`` block, and so
+            can ask for the mean itself.
+        kept: Saves the workers' own weights before they are averaged.
 
     Attributes:
         own_lengths: The ``total_steps`` of each optimizer that the script or a block has made.
@@ -117,7 +120,7 @@ class Training:
         self._trained_by = by_parameter()  # the latest _Progress of each parameter
 
     def begin_loop(self, done: int, total: float) -> None:
-        """Take note that a framework begins its loop, with so many steps done and in all."""
+        """Note that a framework begins its loop, with ``done`` of ``total`` steps taken."""
         self._length = _Length(done, int(total)) if 0 < total < math.inf else None
         self._loop += 1
         self._running = []
@@ -162,7 +165,7 @@ class Training:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _before_step(
-        self, progress: _Progress, supervisor: Supervisor, optimizer: Any, *_: Any
+        self, progress: _Progress, supervisor: Supervisor, optimizer: ConsensusOptimizer, *_: object
     ) -> None:
         """Prepare for the first step of a loop. By then the script has loaded its checkpoint."""
         if progress.loop == self._loop:
@@ -170,7 +173,7 @@ class Training:
         last_step = self.last_step(optimizer)
         if last_step is not None:
             optimizer.total_steps = last_step
-        self._running = [each for each in self._running if not each.has_ended]
+        self._running = [other for other in self._running if not other.has_ended]
         steps = self._steps_taken(optimizer)
         if optimizer.clock < steps < (last_step or math.inf):
             optimizer.workers.skip_to(steps)
@@ -225,8 +228,8 @@ class Training:
         engine = optimizer.workers.engine
         counts = [0 if self._length is None else self._length.done]
         if self._length is None:
-            states = [each for each in engine.state.values() if isinstance(each, dict)]
-            of_adam = max((int(each.get("step", 0)) for each in states), default=0)
+            states = [state for state in engine.state.values() if isinstance(state, dict)]
+            of_adam = max((int(state.get("step", 0)) for state in states), default=0)
             if of_adam > optimizer.clock + 1:  # torch.distributed.checkpoint may have added one
                 counts.append(of_adam)
         if optimizer.clock > 0:
@@ -239,13 +242,13 @@ class Training:
         return max(counts)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _after_step(self, progress: _Progress, optimizer: Any, *_: Any) -> None:
+    def _after_step(self, progress: _Progress, optimizer: ConsensusOptimizer, *_: object) -> None:
         if optimizer.clock == progress.clock:  # DeepSpeed has only accumulated gradients
             return
         progress.clock = optimizer.clock
         step = max(progress.clock, progress.of_others)
-        for each in self._running:
-            each.of_others = 0 if each is progress else max(each.of_others, progress.clock)
+        for other in self._running:
+            other.of_others = 0 if other is progress else max(other.of_others, progress.clock)
         interval = step - progress.training_step
         progress.training_step = step
         progress.needs_average = not optimizer.workers.own.are_identical

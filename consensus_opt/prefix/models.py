@@ -9,10 +9,11 @@ from torch import Tensor, nn
 
 
 def find_model(parameters: Iterable[Tensor], others: Iterable[Tensor] = ()) -> nn.Module:
-    """Return the modules of these parameters, because their buffers belong to the mean model.
+    """Return a module that holds these parameters, so that its buffers can be averaged too.
 
-    A parameter does not know its module. So this takes the largest modules that train only these
-    parameters and the ``others``, without any wrapper that only some ranks may have.
+    A parameter does not know its module, so this searches all live modules. It takes the largest
+    ones whose trained parameters are all among ``parameters`` and ``others``, and leaves out
+    wrappers, which only some ranks may have. Several modules are returned as a ``ModuleList``.
     """
     position = {id(p): index for index, p in enumerate(parameters)}
     allowed = position.keys() | set(map(id, others))

@@ -38,14 +38,20 @@ def place() -> Place:
 
 
 def say_on_rank_0(text: str, topic: str | None = None) -> None:
-    """Print a notice once for the whole job; of those with one ``topic``, only the first."""
+    """Print a notice once for the whole job.
+
+    Of notices with the same ``topic``, only the first is printed.
+    """
     if place().rank == 0:
         say(text if topic is None else _TOPICS.setdefault(topic, text))
 
 
 @cache
 def say(text: str) -> None:
-    """Write a line once, and past all handlers, because trainers mute the logs of most ranks."""
+    """Write a line once.
+
+    It bypasses the logging handlers, because trainers mute most ranks' logs.
+    """
     if LOG.isEnabledFor(logging.WARNING):
         write(f"consensus_opt: {text}")
 
@@ -57,7 +63,7 @@ class Logs:
         self._in_training = 0
 
     def begin_training(self) -> None:
-        """Count anew: a framework logs each of its trainings anyway."""
+        """Count the optimizers from zero again: a framework logs each training anyway."""
         self._in_training = 0
 
     def add(self, log: RunLog) -> None:
@@ -69,8 +75,8 @@ class Logs:
 def explain_long_wait(guard: Guard, transport: Transport) -> None:
     """Name the likely cause if a collective call under this guard lasts long.
 
-    The error at the timeout would come too late: the rank that waits in the script's own call has
-    begun earlier, so it fails first, and the launcher then kills this one.
+    The error at the timeout would come too late. A rank that waits in one of the script's own
+    calls has begun to wait earlier, so it fails first, and the launcher then kills this rank.
     """
     seconds = _seconds_until_notice(transport)
     text = (
@@ -82,7 +88,10 @@ def explain_long_wait(guard: Guard, transport: Transport) -> None:
 
 
 def explain_wait_for_gradients(owner: object, log: RunLog, transport: Transport) -> None:
-    """Do the same for identical workers, for as long as ``owner`` lives."""
+    """Name the likely cause if identical workers wait long for each other's gradients.
+
+    The watch lasts for as long as ``owner`` lives.
+    """
     seconds = _seconds_until_notice(transport)
     text = (
         f"Rank {place().rank} has waited {seconds:g} s for the other ranks' gradients. A rank may "

@@ -24,9 +24,10 @@ class Options:
         total_steps: The number of optimizer steps of the whole training, if it is given.
         records: The path of the file for ``consensus-opt report``, if it is given.
         to_plain: Whether the job only converts its checkpoint for plain DeepSpeed.
-        may_change: Whether the script can call ``set_method()``, as it can through our classes.
+        may_change: Whether the script can call ``set_method()``, which our classes for Hugging Face
+            and Lightning allow.
         keep_workers: The folder for the workers' last weights, if it is given.
-        streaming: The method of streaming that was named, if ``method`` stands in for it.
+        streaming: The streaming method that the user named, if ``method`` stands in for it.
     """
 
     text: str
@@ -41,7 +42,11 @@ class Options:
 
     @classmethod
     def parse(cls, text: str) -> Options:
-        """Read the variable, whose commas ``deepspeed/env_file.py`` may have made plus signs."""
+        """Read the value of ``PYTHON_CONSENSUS_OPT``.
+
+        Its options are separated by commas, or by the plus signs with which
+        ``deepspeed/env_file.py`` replaces them.
+        """
         values = dict(option.split("=", 1) for option in re.split("[,+]", text))
         records = _decoded(values.pop("records", ""))
         keep_workers = _decoded(values.get("keep-workers", ""))

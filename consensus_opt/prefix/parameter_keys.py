@@ -4,7 +4,7 @@
 wraps tensors. torch refuses that while any weak reference to the parameter exists.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from itertools import count
@@ -28,7 +28,12 @@ def install() -> None:
 
 
 def _allow_swaps(
-    with_submodules: bool, original: Any, module: nn.Module, /, *args: Any, **kwargs: Any
+    with_submodules: bool,
+    original: Callable[..., Any],
+    module: nn.Module,
+    /,
+    *args: Any,
+    **kwargs: Any,
 ) -> Any:
     if is_dynamo_compiling():
         return original(module, *args, **kwargs)
@@ -45,7 +50,7 @@ def by_parameter() -> Any:
 
 @contextmanager
 def _released(parameters: Iterable[Tensor]) -> Iterator[None]:
-    """Take these parameters out of all those dictionaries for the time of the block."""
+    """Take these parameters out of every ``by_parameter()`` dictionary while the block runs."""
     dictionaries = list(_DICTIONARIES.values())
     entries = [
         (dictionary, parameter, dictionary.pop(parameter))

@@ -6,10 +6,11 @@ script sets up itself takes precedence. If the command has no effect, one line s
 
 import os
 from functools import cache, partial
-from typing import Any
 
 import torch
+from torch import Tensor
 from torch.optim.optimizer import (
+    Optimizer,
     register_optimizer_step_post_hook,
     register_optimizer_step_pre_hook,
 )
@@ -42,12 +43,15 @@ _UNKNOWN = (
 
 @cache
 def start(options: str) -> PrefixedJob:
-    """Follow the command's options, which are as in ``"replica-size=auto"``."""
+    """Switch the prefix on, with the command's options in a text like ``"replica-size=auto"``."""
     return switch_on(Options.parse(options))
 
 
 def switch_on(options: Options) -> PrefixedJob:
-    """Install the patches that these options need; those of an earlier call follow them too."""
+    """Install the patches that these options need, and return the job of this process.
+
+    Patches that an earlier call has installed follow the new options too.
+    """
     job = job_of_process()
     job.configure(options)
     job.is_on = not options.to_plain
@@ -85,7 +89,7 @@ def patch_ddp(job: PrefixedJob) -> ddp.Wrappers:
 
 @cache
 def _patch_engines(job: PrefixedJob) -> list[Adopter]:
-    """Install the patches that all methods need, and return what adopts an optimizer."""
+    """Install the patches that all methods need, and return the adopters of optimizers."""
     wrappers = patch_ddp(job)
     sharded = fsdp.install(job)
     horovod.install(job)
@@ -97,7 +101,7 @@ def _patch_engines(job: PrefixedJob) -> list[Adopter]:
     return [partial(adopt, job, wrappers), sharded.adopt_local]
 
 
-def _refuse_elastic_job(*_: Any) -> None:
+def _refuse_elastic_job(*_: object) -> None:
     """Raise before an optimizer's step, unless the script is one for an elastic job."""
     if not Connection.is_in_use:
         refuse(
@@ -106,7 +110,9 @@ def _refuse_elastic_job(*_: Any) -> None:
         )
 
 
-def _report_unhandled(job: PrefixedJob, have_stepped: set[int], optimizer: Any, *_: Any) -> None:
+def _report_unhandled(
+    job: PrefixedJob, have_stepped: set[int], optimizer: Optimizer, *_: object
+) -> None:
     """After an optimizer's step, report gradients that none of the patches has taken over."""
     is_due = job.has_unreported_subgroup or not job.is_handled
     if not is_due or torch.compiler.is_compiling():
@@ -125,7 +131,8 @@ def _report_unhandled(job: PrefixedJob, have_stepped: set[int], optimizer: Any, 
     job.has_unreported_subgroup = False
 
 
-def _reason(job: PrefixedJob, optimizer: Any) -> str:
+def _reason(job: PrefixedJob, optimizer: Optimizer) -> str:
+    """Return why the prefix has not taken over this optimizer's gradients."""
     if job.has_unreported_subgroup:
         return "over a sub-group of the ranks" if job.options.names_method else _SUBGROUP
     if place().size == 1:
@@ -135,6 +142,6 @@ def _reason(job: PrefixedJob, optimizer: Any) -> str:
     return _UNKNOWN
 
 
-def _is_sharded(parameter: Any) -> bool:
+def _is_sharded(parameter: Tensor) -> bool:
     """Recognize DTensors, and the flattened parameters of FSDP1."""
     return hasattr(parameter, "placements") or hasattr(parameter, "_fsdp_flattened")

@@ -31,8 +31,9 @@ _OF_HOROVOD = "allreduce", "allreduce_", "allgather", "allgather_object", "broad
 def install() -> None:
     """Patch torch.distributed and Horovod.
 
-    torch's collectives are closures around the real function, and we wrap that one. So a script may
-    have imported them by name, and the compiler still recognizes them.
+    Each of torch's collectives is a closure around the real function, and we wrap the function
+    inside the closure. So the patch also reaches a script that has imported a collective by name,
+    and the compiler still recognizes the collective.
     """
     ScriptTraffic.count(0)
     for name in _OF_TORCH:
@@ -44,7 +45,9 @@ def install() -> None:
 
 
 @torch.compiler.disable  # type: ignore[untyped-decorator]
-def _call(name: str, names: Signature, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+def _call(
+    name: str, names: Signature, original: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
     given = names.bind(*args, **kwargs).arguments
     group: Any = given.get("group") or dist.group.WORLD
     ranks = distributed_c10d._world.pg_group_ranks.get(group)
@@ -63,11 +66,14 @@ def _count(ranks: Iterable[int], size: int) -> None:
 
 
 def _bytes_of(name: str, given: Mapping[str, Any], ranks: Mapping[int, int]) -> int:
-    """Return what this rank sends in a call; ``ranks`` has the group's number for each rank."""
+    """Return the bytes that this rank sends in a collective call with the ``given`` arguments.
+
+    ``ranks`` maps each global rank to its rank in the group.
+    """
     tensor, size = given.get("tensor", given.get("input_tensor")), len(ranks)
     if not isinstance(tensor, Tensor):  # a rank keeps one part of what it scatters
         parts = tree_leaves([value for key, value in given.items() if key in _SCATTERED])
-        return sum(each.nbytes for each in parts) * (size - 1) // size
+        return sum(part.nbytes for part in parts) * (size - 1) // size
     if tensor.is_sparse:  # an all-reduce gathers them
         return (size - 1) * (tensor._indices().nbytes + tensor._values().nbytes)
     if name == "broadcast":
@@ -77,8 +83,14 @@ def _bytes_of(name: str, given: Mapping[str, Any], ranks: Mapping[int, int]) -> 
     return round(copies * (size - 1) * tensor.nbytes)
 
 
-def _broadcast_for_ddp(original: Any, group: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
-    sizes = (traffic.broadcast_bytes(each, group.rank(), group.size()) for each in tensors)
+def _broadcast_for_ddp(
+    original: Callable[..., Any],
+    group: dist.ProcessGroup,
+    tensors: list[Tensor],
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
+    sizes = (traffic.broadcast_bytes(tensor, group.rank(), group.size()) for tensor in tensors)
     _count(distributed_c10d._world.pg_group_ranks.get(group, ()), sum(sizes))
     with waiting_in_script():
         return original(group, tensors, *args, **kwargs)
@@ -95,14 +107,16 @@ def _patch_horovod(horovod: Any) -> None:
 
 
 def _broadcast_in_horovod(
-    original: Any, tensor: Tensor, output: Tensor, root: int, name: str, group: Any
+    original: Callable[..., Any], tensor: Tensor, output: Tensor, root: int, name: str, group: Any
 ) -> Any:
     if not is_unguarded():  # our transport counts its own
         _count(group.ranks, traffic.broadcast_bytes(tensor, group.rank() - root, group.size()))
     return original(tensor, output, root, name, group)
 
 
-def _send_in_horovod(reduces: bool, original: Any, tensor: Tensor, /, *arguments: Any) -> Any:
+def _send_in_horovod(
+    reduces: bool, original: Callable[..., Any], tensor: Tensor, /, *arguments: Any
+) -> Any:
     if not is_unguarded():
         group = arguments[-1]
         copies = (group.size() - 1) * (2 / group.size() if reduces else 1)

@@ -1,6 +1,7 @@
 """Under ``consensus-opt run``, the names of streaming select ``low_rank_gradients()``.
 
-Both serve a slow link, but only with the latter does an unedited script have one model.
+Both methods serve a slow link. But low-rank gradients keep the workers identical, so an unedited
+script has a single model to evaluate and save.
 """
 
 from consensus_opt.compression.parameters import model_compressor
@@ -19,13 +20,14 @@ def in_place_of_streaming(method: Method) -> Method:
     control = method.steering
     if control is None or model_compressor(method.compress) is None:
         return low_rank_gradients()  # control sends fewer bytes than such messages take
-    # Low-rank gradients have no floor for the link's budget, and without one it may cost accuracy.
+    # Low-rank gradients have no counterpart of min_share, and a byte limit without that floor may
+    # cost accuracy.
     max_bytes = None if control.min_share else control.max_bytes
     return low_rank_gradients(tolerance=control.tolerance, share=control.share, max_bytes=max_bytes)
 
 
 def notice_of_choice(named: Method) -> str:
-    """Return the line that says which method stands in for this one."""
+    """Return the line that says which method stands in for the named streaming method."""
     return (
         f"{as_call(named)} selects {as_call(in_place_of_streaming(named))} here, which keeps the "
         "workers identical. To stream, wrap your optimizer in ConsensusOptimizer."

@@ -1,14 +1,15 @@
 """How ``ConsensusTrainer``, our ``Accelerator`` and ``ConsensusStrategy`` switch the prefix on.
 
-Under DDP and DeepSpeed each has a job of its own, so that whatever else the process trains stays as
-it is. Its optimizers are adopted ahead of their first step, because the script may call them.
+These classes use the patches of ``consensus-opt run`` without the command. Under DDP and DeepSpeed
+each instance has a job of its own, so that whatever else the process trains stays as it is. That
+job adopts its optimizers before their first step, because the script may call their methods.
 """
 
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from numbers import Integral
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
@@ -29,6 +30,9 @@ from consensus_opt.prefix.streaming import in_place_of_streaming
 from consensus_opt.worker.broadcast import Broadcast
 from consensus_opt.worker.engine import Engine
 lazy from consensus_opt.prefix.deepspeed import engines
+
+if TYPE_CHECKING:
+    from torch.optim import Optimizer
 
 _OF_COMMAND = {"replica_size", "total_steps"}
 
@@ -56,7 +60,9 @@ def _options(method: Method, consensus: Mapping[str, Any], may_change: bool) -> 
 
 
 class JobOfClass(PrefixedJob):
-    """The job of one of these objects. Make it before the framework makes its DDP or its engine.
+    """The job of one ``ConsensusTrainer``, ``Accelerator`` or ``ConsensusStrategy``.
+
+    Create it before the framework creates its DDP or its DeepSpeed engine.
 
     Args:
         method: None if the script wraps its optimizers itself, or DeepSpeed's engine has them.
@@ -80,7 +86,7 @@ class JobOfClass(PrefixedJob):
         return patched(dist, **skip)
 
     def adopt(self, optimizer: Any) -> ConsensusOptimizer:
-        """Return the optimizer that takes this one's steps; collective the first time."""
+        """Return the ConsensusOptimizer that takes an optimizer's steps; collective at first."""
         STEPS.assign(optimizer, self._adopt)
         adopted: ConsensusOptimizer = STEPS.hidden_of(optimizer)
         return adopted
@@ -104,14 +110,15 @@ class JobOfClass(PrefixedJob):
         """Follow an engine of DeepSpeed that has got its method from a block; collective."""
         engines.follow_block(self._of_process, self, engine)
 
-    def _hide(self, optimizer: Any, size: int | None) -> HiddenOptimizer:
+    def _hide(self, optimizer: Optimizer, size: int | None) -> HiddenOptimizer:
+        """Create the hidden optimizer, with workers of ``size`` ranks; collective."""
         method: Any = self._method
         parameters = Engine(optimizer).parameters()
         found = holding(parameters)
         if not found:  # there is one rank, or the script prepares its model later
             options = {"model": find_model(parameters), "replica_size": size} | self._arguments
             return HiddenOptimizer(self, optimizer, method, **options)
-        if obstacles := [each.obstacle for each in found if each.obstacle]:
+        if obstacles := [hook.obstacle for hook in found if hook.obstacle]:
             raise ValueError(
                 f"the method decides what is sent, and cannot do so {obstacles[0]}. If that hook "
                 "takes a sum, multiply the loss by the number of ranks instead"

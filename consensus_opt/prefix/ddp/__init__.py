@@ -55,11 +55,11 @@ class _CommHook(NamedTuple):
 
 
 class PrefixedHook(DDPHook):
-    """Our hook of a DDP, which stands in for the one that the script may register.
+    """Our communication hook of one DDP, which stands in for any hook that the script registers.
 
     Attributes:
         have_met: Whether the construction of the DDP has synchronized the ranks.
-        is_adopted: Whether its setting is that of a hidden optimizer.
+        is_adopted: Whether a hidden optimizer decides which ranks this hook averages over.
     """
 
     def __init__(self, wrappers: Wrappers, ddp: DDP, have_met: bool) -> None:
@@ -94,7 +94,10 @@ class PrefixedHook(DDPHook):
 
     @property
     def obstacle(self) -> str:
-        """Why this DDP can take no method: its hook does more than compute the ranks' mean."""
+        """Why this DDP can take no method, or an empty text if it can.
+
+        The obstacle is a hook of the script that does more than compute the mean over all ranks.
+        """
         state, function = self._requested
         if function in _REPLACEABLE and dist.get_world_size(state) == dist.get_world_size():
             return ""
@@ -102,17 +105,17 @@ class PrefixedHook(DDPHook):
 
     @property
     def quantizes(self) -> bool:
-        """Whether it has chosen to quantize the gradients without an optimizer, or is about to."""
+        """Whether this hook quantizes the gradients without a hidden optimizer, or is about to."""
         job = self._wrappers.job
         is_free = not (self.is_adopted or self.obstacle or Connection.is_in_use)
         return is_free and job.is_on and not job.options.has_local_steps
 
     def save_residuals(self) -> dict[str, Any] | None:
-        """Return this rank's residuals of those gradients."""
+        """Return this rank's residuals: the quantization errors that it has yet to send."""
         return self._residuals if self._quantized is None else self._quantized._exchange.save()
 
     def load_residuals(self, saved: dict[str, Any] | None) -> None:
-        """Load them, or keep them for the first backward pass."""
+        """Load saved residuals, or keep them until the first backward pass."""
         if self._quantized is None:
             self._residuals = saved
         else:
@@ -138,7 +141,10 @@ class PrefixedHook(DDPHook):
         self._chosen = None
 
     def _look_for_training(self, job: PrefixedJob) -> None:
-        """While no optimizer has come, fall back if the parameters train without one."""
+        """Fall back on quantized gradients if the parameters train without any optimizer.
+
+        This is checked in each backward pass until a hidden optimizer adopts the DDP.
+        """
         if job.options.has_local_steps and not Connection.is_in_use:
             self._unaveraged.compare()
             if self._unaveraged.are_trained:
@@ -178,9 +184,10 @@ class PrefixedHook(DDPHook):
 
 
 def _take_saved_clock(ddp: DDP) -> int:
-    """Return the step of a checkpoint from local steps that an optimizer of this DDP has loaded.
+    """Return the clock of a checkpoint from local steps that an optimizer of this DDP has loaded.
 
-    It leaves the optimizer, because later checkpoints would carry it on unchanged.
+    The result is 0 if there is no such checkpoint. The saved state is removed from the optimizer,
+    because later checkpoints would otherwise carry it on unchanged.
     """
     parameters = set(map(id, ddp._module_parameters))
     clocks = [0]
@@ -196,10 +203,10 @@ def holding(parameters: Sequence[Tensor]) -> list[PrefixedHook]:
     """Return the hooks of the DDPs that average some of these parameters' gradients."""
     wanted = set(map(id, parameters))
     return [
-        each
-        for each in list(HOOKS.values())
-        if isinstance(each, PrefixedHook)
-        and wanted.intersection(map(id, getattr(each.ddp(), "_module_parameters", ())))
+        hook
+        for hook in list(HOOKS.values())
+        if isinstance(hook, PrefixedHook)
+        and wanted.intersection(map(id, getattr(hook.ddp(), "_module_parameters", ())))
     ]
 
 
@@ -207,8 +214,8 @@ class Wrappers:
     """The DDPs that span the whole job, and the wrappers of torch's functions that find them.
 
     Attributes:
-        constructions: How many such DDPs there have been.
-        parameters: Its keys are their parameters.
+        constructions: How many DDPs over the whole job have been constructed.
+        parameters: A dictionary whose keys are the parameters of those DDPs.
     """
 
     def __init__(self, job: PrefixedJob) -> None:
@@ -236,7 +243,7 @@ class Wrappers:
                 self.constructions += 1
                 self.parameters.update(dict.fromkeys(ddp._module_parameters))
 
-    def pickle(self, original: Callable[..., Any], ddp: Any) -> Any:
+    def pickle(self, original: Callable[..., Any], ddp: DDP) -> Any:
         """Return a DDP's state with the script's settings, so that a copy averages gradients."""
         hook = find_hook(ddp)
         is_adopted = isinstance(hook, PrefixedHook) and hook.is_adopted
@@ -244,7 +251,10 @@ class Wrappers:
             return original(ddp)
 
     def register(self, original: Callable[..., None], reducer: Any, *arguments: Any) -> None:
-        """Hand the script's first hook to ours. A second one gets torch's own error."""
+        """Pass the script's first communication hook to our hook.
+
+        A second registration goes to torch, which raises its usual error.
+        """
         hook = HOOKS.get(reducer)
         if not isinstance(hook, PrefixedHook) or hook.is_taken:
             original(reducer, *arguments)
@@ -252,12 +262,20 @@ class Wrappers:
         is_builtin = len(arguments) != 2  # such a hook has no state
         hook.request(None if is_builtin else _CommHook(*arguments))
 
-    def broadcast(self, original: Any, group: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
-        """Leave out of the constructor's broadcast what all ranks have already.
+    def broadcast(
+        self,
+        original: Callable[..., Any],
+        group: dist.ProcessGroup,
+        tensors: list[Tensor],
+        *args: Any,
+        **kwargs: Any,
+    ) -> Any:
+        """Leave the tensors that are equal on all ranks out of the broadcast in DDP's constructor.
 
-        A rank that was started without the command would not compare its tensors. DDP has just
-        compared the shapes, so by now all ranks see the same announcements, unless it delays some
-        all-reduces.
+        Finding them is a collective call, which a rank that was started without the prefix would
+        not make. So it is made only if all ranks have announced themselves in the store. DDP has
+        just compared the shapes, so by now all ranks see the same announcements, unless DDP delays
+        some all-reduces.
         """
         ddp = self._constructed
         if ddp is None or group.size() != dist.get_world_size():

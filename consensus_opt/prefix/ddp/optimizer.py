@@ -5,7 +5,7 @@ one all-reduce, but a script whose updates we cannot take over never trains with
 """
 
 from collections.abc import Callable
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary
 
 import torch
@@ -28,27 +28,35 @@ from consensus_opt.prefix.models import find_model
 from consensus_opt.transports import HierarchicalTransport, Transport
 from consensus_opt.worker.engine import Engine
 
+if TYPE_CHECKING:
+    import torch.distributed as dist
+
 
 def adopt(job: PrefixedJob, wrappers: Wrappers, optimizer: Optimizer) -> HiddenOptimizer | None:
-    """Return a hidden optimizer if DDP holds some of these parameters; then it is collective."""
+    """Return a hidden optimizer if a DDP holds some of the optimizer's parameters, or else None.
+
+    The call is collective if there is such a DDP. The result is also None if the job steps aside or
+    falls back.
+    """
     found = holding(Engine(optimizer).parameters())
     if not found:
         return None
-    obstacles = [each.obstacle for each in found if each.obstacle]
+    obstacles = [hook.obstacle for hook in found if hook.obstacle]
     if obstacles:
         job.step_aside(obstacles[0])
         return None
-    # Otherwise an earlier optimizer has left the workers apart, and a hidden one has to unite them.
-    if not any(each.is_routed for each in found):
+    # If a DDP is routed already, an earlier optimizer has left the workers apart. Then a hidden
+    # optimizer is needed in any case, to unite them.
+    if not any(hook.is_routed for hook in found):
         if hasattr(optimizer, "consolidate_state_dict"):
             job.fall_back(f"{type(optimizer).__name__} shards its state over all ranks")
-        if any(each.is_in_join for each in found):
+        if any(hook.is_in_join for hook in found):
             job.fall_back(JOINS)
         if job.options.has_local_steps and not _holds_same_parameters(job, optimizer, found):
             job.fall_back(SHARES_PARAMETERS)
         if not job.options.has_local_steps:
             return None
-    replica_size = job.agree_on_replica_size(any(each.have_met for each in found))
+    replica_size = job.agree_on_replica_size(any(hook.have_met for hook in found))
     return OptimizerOfDDP(job, wrappers, optimizer, found, replica_size)
 
 
@@ -56,25 +64,33 @@ def _holds_same_parameters(
     job: PrefixedJob, optimizer: Optimizer, found: list[PrefixedHook]
 ) -> bool:
     """Tell whether all ranks' optimizers hold the same parameters of these DDPs; collective."""
-    job.agree_on_replica_size(any(each.have_met for each in found))  # it names a missing rank
+    job.agree_on_replica_size(any(hook.have_met for hook in found))  # it names a missing rank
     held = set(map(id, Engine(optimizer).parameters()))
-    parameters = (p for each in found for p in each.ddp()._module_parameters if p.requires_grad)
+    parameters = (p for hook in found for p in hook.ddp()._module_parameters if p.requires_grad)
     return job.is_same_on_all_ranks("".join(str(int(id(p) in held)) for p in parameters))
 
 
 def _modules(found: list[PrefixedHook]) -> list[nn.Module]:
-    """Return what these DDPs wrap. An optimizer must not keep a replaced DDP itself alive."""
-    modules = dict.fromkeys(each.ddp().module for each in found)
+    """Return the modules that these hooks' DDPs wrap.
+
+    An optimizer must not hold a DDP itself, which would stay alive after the script has replaced
+    it.
+    """
+    modules = dict.fromkeys(hook.ddp().module for hook in found)
     # replicate() gives its DDP only a list of parameters.
-    return [find_model(each) if isinstance(each, nn.ParameterList) else each for each in modules]
+    return [
+        find_model(module) if isinstance(module, nn.ParameterList) else module for module in modules
+    ]
 
 
 class _Route(Route):
-    """Sets the hooks that the prefix has given to the DDPs around an optimizer's parameters."""
+    """Tells the hooks of the DDPs around an optimizer's parameters which ranks to average over."""
 
     averages_whole_model = True
 
-    def __init__(self, engine: Engine, transport: Transport, group: Any) -> None:
+    def __init__(
+        self, engine: Engine, transport: Transport, group: dist.ProcessGroup | None
+    ) -> None:
         super().__init__(transport)
         self.hooks: WeakKeyDictionary[PrefixedHook, None] = WeakKeyDictionary()  # in their order
         self._engine = engine
@@ -83,7 +99,7 @@ class _Route(Route):
         self._has_taken_local_steps = False
 
     def add(self, found: list[PrefixedHook]) -> None:
-        """Give these hooks the present setting too."""
+        """Add these hooks to the route, and apply the route's present setting to them."""
         for hook in found:
             self.hooks[hook] = None
             self._set(hook)
@@ -113,13 +129,14 @@ class _Route(Route):
             hook.connect_worker()
 
     def broadcasts_buffers(self) -> bool:
-        settings = (each.scripts_settings for each in self.hooks)
-        return any(each.get("broadcast_buffers") for each in settings)
+        settings = (hook.scripts_settings for hook in self.hooks)
+        return any(setting.get("broadcast_buffers") for setting in settings)
 
     def share_buffers(self, are_in_step: bool) -> None:
         """Keep DDP's broadcast of buffers under local steps, where the ranks step together.
 
-        DDP makes it only after a pass that has averaged gradients, so each step stands in for one.
+        DDP broadcasts buffers only after a pass that has averaged gradients, so this asks for the
+        broadcast after each step.
         """
         for hook in self.hooks:
             if hook.is_routed and (model := hook.ddp()) is not None:
@@ -128,13 +145,17 @@ class _Route(Route):
                 broadcast_when_needed(model)
 
     def obstacle(self) -> str:
-        return JOINS if any(each.is_in_join for each in self.hooks) else ""
+        return JOINS if any(hook.is_in_join for hook in self.hooks) else ""
 
     def after_step(self, spare_steps: Callable[[], int]) -> None:
         self._has_taken_local_steps = True
 
     def end_first_step(self) -> bool:
-        """Before any local step, DDP itself has averaged the gradients that our setting missed."""
+        """Tell whether the first step after ``across_workers`` had averaged gradients.
+
+        Before any local step, DDP itself has averaged the gradients that our setting came too late
+        for.
+        """
         have_run = [hook.end_first_step() for hook in self.hooks if not hook.obstacle]
         return any(have_run) or not (have_run and self._has_taken_local_steps)
 
@@ -142,7 +163,9 @@ class _Route(Route):
 class _Engine(Engine):
     """Leaves the parameters outside of DDP rank-local, as they are without the prefix."""
 
-    def __init__(self, optimizer: Optimizer, wrappers: Wrappers, group: Any) -> None:
+    def __init__(
+        self, optimizer: Optimizer, wrappers: Wrappers, group: dist.ProcessGroup | None
+    ) -> None:
         super().__init__(optimizer)
         self._wrappers = wrappers
         self._group = group
@@ -162,7 +185,9 @@ class _Engine(Engine):
 
 
 class OptimizerOfDDP(HiddenOptimizer):
-    """Routes each DDP around its parameters, also those that are built later.
+    """The hidden optimizer for parameters that one or more DDPs hold.
+
+    It decides over which ranks these DDPs average, also for DDPs that the script builds later.
 
     The ``options`` are further arguments of ConsensusOptimizer.
     """
@@ -177,7 +202,7 @@ class OptimizerOfDDP(HiddenOptimizer):
         timeout: float | None = None,
         **options: Any,
     ) -> None:
-        timeout = seconds(timeout or ddp.job_timeout(nn.ModuleList(each.ddp() for each in found)))
+        timeout = seconds(timeout or ddp.job_timeout(nn.ModuleList(hook.ddp() for hook in found)))
         workers: Any = ddp.between_workers(replica_size, timeout)
         transport: Transport = (
             HierarchicalTransport(*workers.levels()) if workers else TorchTransport(None, timeout)
@@ -194,20 +219,22 @@ class OptimizerOfDDP(HiddenOptimizer):
         self.register_step_pre_hook(self._before_step)
         self.register_step_post_hook(self._after_step)
 
-    def _before_step(self, *_: Any) -> None:
+    def _before_step(self, *_: object) -> None:
         workers = self.workers
         if self._constructions != self._wrappers.constructions:
             self._constructions = self._wrappers.constructions
             found = holding(workers.engine.parameters())
-            rebuilt = [each for each in found if each not in self._route.hooks]
+            rebuilt = [hook for hook in found if hook not in self._route.hooks]
             self._route.add(rebuilt)
             if rebuilt:
-                self.models.extend(each for each in _modules(rebuilt) if each not in self.models)
+                self.models.extend(
+                    module for module in _modules(rebuilt) if module not in self.models
+                )
                 workers.context.inventory.keep_local([])  # it may hold more parameters now
                 workers.expect_averaged_gradients()
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _after_step(self, *_: Any) -> None:
+    def _after_step(self, *_: object) -> None:
         context = self.workers.context
         goes_by_time = context.timer.given is not None
         self._route.share_buffers(are_in_step=context.join is None and not goes_by_time)

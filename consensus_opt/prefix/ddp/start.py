@@ -1,7 +1,6 @@
 """Spares a slow link the broadcast of the model with which DistributedDataParallel starts."""
 
 from collections.abc import Sequence
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -11,17 +10,19 @@ from consensus_opt.compression.checksums import checksum
 from consensus_opt.transports.tensors import can_be_averaged
 
 
-def unequal(tensors: Sequence[Tensor], group: Any, device: Any = None) -> list[Tensor]:
+def unequal(
+    tensors: Sequence[Tensor], group: dist.ProcessGroup, device: torch.device | None = None
+) -> list[Tensor]:
     """Return the tensors that may differ between the ranks of a group; collective."""
-    compared = [each for each in tensors if _can_be_compared(each)]
+    compared = [tensor for tensor in tensors if _can_be_compared(tensor)]
     if not compared:
         return list(tensors)
-    own = torch.stack([checksum(each).to(device or compared[0].device) for each in compared])
+    own = torch.stack([checksum(tensor).to(device or compared[0].device) for tensor in compared])
     rows = [torch.empty_like(own) for _ in range(group.size())]
     dist.all_gather(rows, own, group)
     are_equal = (torch.stack(rows) == own).all(0).tolist()
-    equal = {id(each) for each, is_equal in zip(compared, are_equal, strict=True) if is_equal}
-    return [each for each in tensors if id(each) not in equal]
+    equal = {id(tensor) for tensor, is_equal in zip(compared, are_equal, strict=True) if is_equal}
+    return [tensor for tensor in tensors if id(tensor) not in equal]
 
 
 def _can_be_compared(tensor: Tensor) -> bool:

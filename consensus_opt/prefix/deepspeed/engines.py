@@ -1,9 +1,12 @@
-"""Creates a script's engine with a ``"consensus"`` block, unless its configuration has one."""
+"""Creates a script's DeepSpeed engine, and gives it a block unless its configuration has one.
+
+The block is the ``"consensus"`` entry of DeepSpeed's configuration, which names the method.
+"""
 
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
@@ -21,6 +24,9 @@ from consensus_opt.prefix.deepspeed.weights import weights_of
 from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.local_steps.weights import Weights
 from consensus_opt.prefix.notices import say_on_rank_0
+
+if TYPE_CHECKING:
+    from consensus_opt.optimizer import ConsensusOptimizer
 
 
 def initialize(job: PrefixedJob, arguments: dict[str, Any], plain: Callable[[], Any]) -> Any:
@@ -81,7 +87,7 @@ def _in_place_of_streaming(
 
 
 def _obstacle(method: Method, arguments: dict[str, Any], config: dict[str, Any]) -> str:
-    """Return what keeps an engine from a method with identical workers, if anything does."""
+    """Return why an engine cannot use a method with identical workers, or an empty text."""
     try:
         _check_identical(method, arguments["model"], config)
     except ValueError as error:
@@ -108,20 +114,27 @@ def _follow(job: PrefixedJob, engine: Any) -> None:
 def _step(
     optimizer: Any, weights: Weights, original: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> Any:
-    """A step that only accumulates would leave the worker's own persistent parameters in place."""
+    """Call ``engine.step()``, after dropping the gathered weights if the step only accumulates.
+
+    Such a step would otherwise leave the worker's own values in ZeRO-3's persistent parameters.
+    """
     if optimizer.mean_model.set_aside() and not optimizer.inner.steps_next:
         weights.release()
     return original(*args, **kwargs)
 
 
-def _save(optimizer: Any, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """A checkpoint holds all workers, so that the job resumes exactly."""
+def _save(
+    optimizer: ConsensusOptimizer, original: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    """Save a checkpoint with each worker's own weights, so that the job can resume exactly."""
     with optimizer.workers.own_weights():
         return original(*args, **kwargs)
 
 
-def _load(optimizer: Any, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """The script may evaluate at once, so it gets the mean of the workers that it has loaded."""
+def _load(
+    optimizer: ConsensusOptimizer, original: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    """Load each worker's own weights, and then take their mean: the script may evaluate at once."""
     with optimizer.workers.own_weights():
         result = original(*args, **kwargs)
         optimizer._changes.unite()
@@ -130,7 +143,11 @@ def _load(optimizer: Any, original: Callable[..., Any], /, *args: Any, **kwargs:
 
 
 def follow_block(process: PrefixedJob, job: PrefixedJob, engine: Any) -> None:
-    """Let a job beside that of the process follow an engine with the user's block; collective."""
+    """Let ``job`` follow an engine that has its method from the user's block; collective.
+
+    ``process`` is the job of the whole process, which contributes ``--records`` and
+    ``--total-steps``.
+    """
     optimizer = consensus_of(engine)
     process.yield_to_block()
     process.add_sinks(optimizer)

@@ -47,7 +47,7 @@ class TrainingState:
     Attributes:
         stage: ZeRO's stage, from 1 to 3.
         weights: All weights, including the frozen ones.
-        trained: Those that are not frozen.
+        trained: The weights that are not frozen.
         masters: The trained weights in fp32.
         moments: The size of the optimizer's state, in multiples of ``masters``.
         is_offloaded: Whether the optimizer is in main memory, and the method's buffers with it.
@@ -79,7 +79,7 @@ class TrainingState:
         )
 
     def with_common_model(self) -> TrainingState:
-        """Count the worker's own and the common values of each trained weight too."""
+        """Return this state plus the own and the common values of each trained weight."""
         return replace(self, weights=self.weights + 2 * self.trained)
 
     def per_rank(self, shards: int, method_copies: float, has_gpu: bool) -> Memory:
@@ -102,7 +102,7 @@ def _smallest_room() -> Memory:
     has_gpu = accelerator.device_name() != "cpu"
     gpu = int(accelerator.total_memory(accelerator.current_device())) if has_gpu else 0
     rooms = all_gather(Memory(gpu, host=main_memory().total / machines.count(machine())), Memory)
-    return Memory(gpu=min(each.gpu for each in rooms), host=min(each.host for each in rooms))
+    return Memory(gpu=min(room.gpu for room in rooms), host=min(room.host for room in rooms))
 
 
 def _size(parameter: Any) -> int:
@@ -111,7 +111,10 @@ def _size(parameter: Any) -> int:
 
 
 def _moments(optimizer: Any, config: Mapping[str, Any]) -> float:
-    """Return the fp32 values of state for each weight. A factory is taken to return Adam."""
+    """Return how many fp32 values of state the optimizer keeps for each weight.
+
+    A function that creates the optimizer is assumed to return Adam.
+    """
     if optimizer is None:
         name = str(at(config, "optimizer.type")).lower()
         settings = at(config, "optimizer.params") or {}
@@ -120,7 +123,7 @@ def _moments(optimizer: Any, config: Mapping[str, Any]) -> float:
         settings = getattr(optimizer, "defaults", {})
     if "sgd" in name:
         return 1 if settings.get("momentum") else 0
-    tensors = 2 if any(each in name for each in ("adam", "lamb", "adadelta")) else 1
+    tensors = 2 if any(word in name for word in ("adam", "lamb", "adadelta")) else 1
     tensors += bool(settings.get("amsgrad"))
     is_8_bit = "8bit" in name or getattr(getattr(optimizer, "args", None), "optim_bits", 32) == 8
     return tensors / 4 if is_8_bit else tensors
@@ -166,19 +169,22 @@ def _select_device(arguments: Mapping[str, Any]) -> None:
 def choose(
     state: TrainingState, room: Memory, method: Method, world: int, size: int, is_given: bool
 ) -> Workers:
-    """Keep a size that fits or that the user has given; else take its smallest multiple that fits.
+    """Choose the number of ranks in a worker, and describe the memory that a rank then needs.
+
+    Keep ``size`` if the state fits or the user has given that size. Otherwise take its smallest
+    multiple that fits.
 
     Raises:
         ValueError: If the state fits with no size that leaves at least two workers.
     """
     has_gpu = room.gpu > 0
-    sizes = [each for each in range(size, world, size) if world % each == 0]
+    sizes = [candidate for candidate in range(size, world, size) if world % candidate == 0]
     copies = needs_of(method).copies
     is_common = has_common_model(method) and not method.keeps_workers_identical
     ours = state.with_common_model() if is_common else state
     means = int(is_common and computes_mean(method))
     needs = {n: ours.per_rank(n, copies(world // n) + means, has_gpu) for n in sizes}
-    fitting = [each for each in sizes if needs[each].fits(room)]
+    fitting = [candidate for candidate in sizes if needs[candidate].fits(room)]
     plain = state.per_rank(world, 0, has_gpu)
     available = _text(room if plain.host else room._replace(host=0))
     if not fitting and not is_given:

@@ -36,7 +36,7 @@ _ENGINE_KEYS = (
     "ds_version",
     KEY,
 )
-"""What ``load_checkpoint`` returns among the script's ``client_state`` about the saved engine."""
+"""The keys about the saved engine that ``load_checkpoint`` mixes into ``client_state``."""
 _NOTHING_LOADED = (
     "consensus_opt: --to-plain has converted nothing, because the job has loaded no DeepSpeed "
     "checkpoint before its first step. Add the application's flag for resuming. Checkpoints of "
@@ -82,7 +82,7 @@ class _Rewriter:
         self._has_loaded |= path is not None
         return path, client_state
 
-    def _end(self, *_: Any, **__: Any) -> None:
+    def _end(self, *_: object, **__: object) -> None:
         if not self._has_loaded:
             sys.exit(_NOTHING_LOADED)
         say_on_rank_0("The job ends here. Start the same command without the prefix to resume.")
@@ -91,7 +91,10 @@ class _Rewriter:
 
 
 def _rewrite(engine: Any, folder: Path, saved: conversion.Saved, loaded: conversion.Loaded) -> None:
-    """Save the engine in place of the checkpoint that it has loaded, and keep that; collective."""
+    """Save the engine in place of the checkpoint that it has loaded; collective.
+
+    The earlier files are kept in a hidden folder beside the checkpoint.
+    """
     original = folder.with_name(f".{folder.name}.original")
     with saving(folder, layout.SAVED, ALL_RANKS) as save:
         draft = save.target
@@ -112,7 +115,7 @@ def _rewrite(engine: Any, folder: Path, saved: conversion.Saved, loaded: convers
 
 
 def _save(engine: Any, draft: Path, saved: conversion.Saved, loaded: dict[str, Any]) -> None:
-    frozen = {name for name, each in engine.module.named_parameters() if not each.requires_grad}
+    frozen = {name for name, p in engine.module.named_parameters() if not p.requires_grad}
     with writing(engine, draft):
         engine.save_checkpoint(
             str(draft.parent),

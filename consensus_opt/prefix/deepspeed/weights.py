@@ -1,8 +1,9 @@
-"""The common model of a DeepSpeed engine, whose rounds average the master weights.
+"""The common model of a DeepSpeed engine, whose rounds average the fp32 master weights.
 
-Only the model's weights get the common values, so the engine's step never sees them. DeepSpeed
-itself converts them: for a moment the masters point to the common values, and it rebuilds the
-weights. At ZeRO stages 1 and 2 that is a collective call of a worker's ranks.
+Only the model's weights get the common values, so the engine's step, which updates the masters,
+never sees them. DeepSpeed itself converts the values: for a moment the masters point to the common
+values, and DeepSpeed rebuilds the weights from them. At ZeRO stages 1 and 2 that is a collective
+call of a worker's ranks.
 """
 
 from typing import Any
@@ -18,7 +19,7 @@ from consensus_opt.transports.buckets import Buckets
 
 
 def weights_of(engine: Any, optimizer: Any) -> Weights:
-    """Return the weights of an engine; in fp32 without ZeRO it has no masters."""
+    """Return the ``Weights`` of an engine. In fp32 without ZeRO it has no master weights."""
     has_masters = engine.optimizer is not engine.basic_optimizer
     return _DerivedWeights(engine, optimizer) if has_masters else Weights(optimizer.models)
 
@@ -32,8 +33,8 @@ class _DerivedWeights(Weights):
         self._is_stage_3 = engine.zero_optimization_stage() == 3
         if self._is_stage_3:
             self._storage = ShardedWeights(engine.optimizer)
-        trained = (each for each in engine.module.parameters() if each.requires_grad)
-        weights = (getattr(each, "ds_tensor", each) for each in trained)
+        trained = (p for p in engine.module.parameters() if p.requires_grad)
+        weights = (getattr(p, "ds_tensor", p) for p in trained)
         self._shared = _masters_that_are_weights(engine.optimizer) if self._is_stage_3 else []
         derived = (w for w in weights if not any(_lies_in(w, m) for m in self._shared))
         self._tensors: list[Tensor] = [*self._shared, *derived]
@@ -44,16 +45,16 @@ class _DerivedWeights(Weights):
     def convert(self, x: Buckets, rows: list[Tensor]) -> list[Tensor]:
         masters: Any = self._masters()
         places = list(map(storage_of, self._tensors))
-        own = [each.clone() for each in places]
-        own_masters = [each.data for each in x.tensors]
+        own = [place.clone() for place in places]
+        own_masters = [master.data for master in x.tensors]
         try:
             for master, row in zip(x.tensors, rows, strict=True):
                 values = row.to(master).view(master.shape)
-                is_shared = any(master is each for each in self._shared)
+                is_shared = any(master is shared for shared in self._shared)
                 master.data = master.data.copy_(values) if is_shared else values
             with patched(masters.written, note_rebuilt=lambda: None):
                 masters.refresh()
-            return [each.clone() for each in places]
+            return [place.clone() for place in places]
         finally:
             for master, values in zip(x.tensors, own_masters, strict=True):
                 master.data = values
@@ -68,7 +69,7 @@ class _DerivedWeights(Weights):
 
 
 def _masters_that_are_weights(zero: Any) -> list[Tensor]:
-    """At stage 3, weights that have the masters' dtype and device lie in the masters' memory."""
+    """Return the stage 3 masters that also serve as weights, having the same dtype and device."""
     pairs = zip(zero.fp32_partitioned_groups_flat, zero.fp16_partitioned_groups_flat, strict=True)
     return [master for master, weights in pairs if master is weights]
 

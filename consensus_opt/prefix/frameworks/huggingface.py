@@ -47,24 +47,40 @@ def install(job: PrefixedJob) -> None:
 
 
 def _begin_loop(
-    job: PrefixedJob, original: Any, handler: Any, args: Any, state: Any, *more: Any, **named: Any
+    job: PrefixedJob,
+    original: Callable[..., Any],
+    handler: Any,
+    args: Any,
+    state: Any,
+    *more: Any,
+    **named: Any,
 ) -> Any:
     job.serving(handler).begin_loop(state.global_step, state.max_steps)
     return original(handler, args, state, *more, **named)
 
 
-def _end_loop(job: PrefixedJob, original: Any, handler: Any, /, *args: Any, **kwargs: Any) -> Any:
+def _end_loop(
+    job: PrefixedJob, original: Callable[..., Any], handler: Any, /, *args: Any, **kwargs: Any
+) -> Any:
     job.serving(handler).training.end_loop()
     return original(handler, *args, **kwargs)
 
 
-def _evaluate(job: PrefixedJob, original: Any, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+def _evaluate(
+    job: PrefixedJob, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any
+) -> Any:
     job.serving(trainer.accelerator).training.take_mean()
     return original(trainer, *args, **kwargs)
 
 
 def _log(
-    job: PrefixedJob, original: Any, trainer: Any, /, logs: Any, *args: Any, **kwargs: Any
+    job: PrefixedJob,
+    original: Callable[..., Any],
+    trainer: Any,
+    /,
+    logs: Any,
+    *args: Any,
+    **kwargs: Any,
 ) -> Any:
     if job.serving(trainer.accelerator).is_on and ("loss" in logs or "train_loss" in logs):
         logs.update(latest_metrics())
@@ -72,16 +88,27 @@ def _log(
 
 
 def _wait_for_end_of_step(
-    job: PrefixedJob, original: Any, callback: Any, /, *args: Any, **kwargs: Any
+    job: PrefixedJob, original: Callable[..., Any], callback: Any, /, *args: Any, **kwargs: Any
 ) -> None:
+    """Skip an event at which Trainer would save on SIGTERM; ``_stop_together`` saves instead."""
     if not job.serving(callback.trainer.accelerator).is_on:
         original(callback, *args, **kwargs)
 
 
 def _stop_together(
-    job: PrefixedJob, original: Any, callback: Any, args: Any, state: Any, control: Any, **more: Any
+    job: PrefixedJob,
+    original: Callable[..., Any],
+    callback: Any,
+    args: Any,
+    state: Any,
+    control: Any,
+    **more: Any,
 ) -> None:
-    """After a round, save and stop if any rank has got SIGTERM: it comes in different steps."""
+    """Save and stop on all ranks if any rank has received SIGTERM.
+
+    The signal reaches the ranks in different steps, so they have to agree. Under local steps they
+    do so only after a round.
+    """
     trainer, manager = callback.trainer, callback.jit_manager
     if not job.serving(trainer.accelerator).is_on:
         original(callback, args, state, control, **more)
@@ -116,18 +143,22 @@ def _worker_of_trainer(job: PrefixedJob, trainer: Any) -> Worker:
 
 
 def _save_checkpoint(
-    job: PrefixedJob, original: Any, trainer: Any, /, *args: Any, **kwargs: Any
+    job: PrefixedJob, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any
 ) -> Any:
     _worker_of_trainer(job, trainer).begin_save()
     return original(trainer, *args, **kwargs)
 
 
-def _save_optimizer(job: PrefixedJob, original: Any, trainer: Any, output_dir: str) -> None:
+def _save_optimizer(
+    job: PrefixedJob, original: Callable[..., Any], trainer: Any, output_dir: str
+) -> None:
     original(trainer, output_dir)
     _worker_of_trainer(job, trainer).save_in(Path(output_dir), is_collective=True)
 
 
-def _load_optimizer(job: PrefixedJob, original: Any, trainer: Any, checkpoint: str | None) -> None:
+def _load_optimizer(
+    job: PrefixedJob, original: Callable[..., Any], trainer: Any, checkpoint: str | None
+) -> None:
     with allowing_numpy():
         original(trainer, checkpoint)
     if checkpoint is not None:
@@ -173,15 +204,19 @@ def _pass_over_incomplete_saves(utilities: Any) -> None:
     rebind("get_last_checkpoint", original, partial(_last_complete, original))
 
 
-def _last_complete(original: Any, folder: Any) -> str | None:
-    """Pass over a save that a lost machine has cut short, or every restart would fail on it."""
+def _last_complete(original: Callable[..., Any], folder: Any) -> str | None:
+    """Return the latest checkpoint that is complete.
+
+    A lost machine may have cut the last save short, and every restart would fail on that
+    checkpoint.
+    """
     found: str | None = original(folder)
     if found is None or Path(found, _WRITTEN_LAST).exists():
         return found
     say(f"{found} has no {_WRITTEN_LAST}, so it is incomplete, and training does not resume there.")
     steps = (
-        each.parent.name.removeprefix("checkpoint-")
-        for each in Path(folder).glob(f"checkpoint-*/{_WRITTEN_LAST}")
+        file.parent.name.removeprefix("checkpoint-")
+        for file in Path(folder).glob(f"checkpoint-*/{_WRITTEN_LAST}")
     )
     latest = max(filter(str.isdecimal, steps), key=int, default=None)
     return latest and os.path.join(folder, f"checkpoint-{latest}")
@@ -191,23 +226,30 @@ def _last_complete(original: Any, folder: Any) -> str | None:
 
 
 def _worker_of_accelerator(job: PrefixedJob, accelerator: Any) -> Worker:
-    optimizers = [each.optimizer for each in accelerator._optimizers]
+    optimizers = [wrapper.optimizer for wrapper in accelerator._optimizers]
     return Worker(job.serving(accelerator), accelerator._models, optimizers)
 
 
 def _save_state(
-    job: PrefixedJob, original: Any, accelerator: Any, /, *args: Any, **kwargs: Any
+    job: PrefixedJob, original: Callable[..., Any], accelerator: Any, /, *args: Any, **kwargs: Any
 ) -> Any:
-    """Send no message, because many scripts call this on rank 0 alone."""
+    """Save Accelerate's state, and then this worker's file.
+
+    No message is sent, because many scripts call ``save_state`` on rank 0 alone.
+    """
     folder = original(accelerator, *args, **kwargs)
     _worker_of_accelerator(job, accelerator).save_in(Path(folder), is_collective=False)
     return folder
 
 
 def _load_state(
-    job: PrefixedJob, original: Any, accelerator: Any, /, *args: Any, **kwargs: Any
+    job: PrefixedJob, original: Callable[..., Any], accelerator: Any, /, *args: Any, **kwargs: Any
 ) -> None:
-    """In an unedited script that has trained, rank 0 may call this alone, to export a model."""
+    """Load Accelerate's state, and then this worker's file.
+
+    The file is skipped in an unedited script that has taken local steps, because there rank 0 may
+    call ``load_state`` alone, to export a model.
+    """
     folders: list[str] = []
     hook = accelerator.register_load_state_pre_hook(lambda _, folder: folders.append(folder))
     with hook, allowing_numpy():

@@ -1,4 +1,7 @@
-"""The patches of Lightning. The workers' files of ``NAME`` are in the folder ``NAME.workers``."""
+"""The patches of Lightning.
+
+The workers' files for a checkpoint ``NAME`` are in the folder ``NAME.workers``.
+"""
 
 import math
 import os
@@ -42,8 +45,12 @@ def install(job: PrefixedJob) -> None:
 # ---------------------------------------------------------------------- the loop
 
 
-def _begin_loop(job: PrefixedJob, original: Any, strategy: Any) -> None:
-    """Convert Lightning's numbers: ``global_step`` adds up the steps of all optimizers."""
+def _begin_loop(job: PrefixedJob, original: Callable[..., Any], strategy: Any) -> None:
+    """Tell the job how many steps are done, and how many there will be, for each optimizer.
+
+    Lightning's numbers need a conversion, because ``global_step`` adds up the steps of all
+    optimizers.
+    """
     trainer = strategy.lightning_module.trainer
     optimizers = max(1, len(strategy.optimizers))
     total = trainer.estimated_stepping_batches
@@ -56,18 +63,18 @@ def _begin_loop(job: PrefixedJob, original: Any, strategy: Any) -> None:
     original(strategy)
 
 
-def _validate(job: PrefixedJob, original: Any, strategy: Any) -> None:
+def _validate(job: PrefixedJob, original: Callable[..., Any], strategy: Any) -> None:
     if strategy.lightning_module.trainer.world_size > 1:  # rank 0 may run a Trainer of its own
         job.serving(strategy).training.take_mean()
     original(strategy)
 
 
-def _end_loop(job: PrefixedJob, original: Any, loop: Any) -> Any:
+def _end_loop(job: PrefixedJob, original: Callable[..., Any], loop: Any) -> Any:
     job.serving(loop.trainer.strategy).training.end_loop()
     return original(loop)
 
 
-def _log(job: PrefixedJob, original: Any, connector: Any) -> None:
+def _log(job: PrefixedJob, original: Callable[..., Any], connector: Any) -> None:
     original(connector)
     trainer = connector.trainer
     is_due = connector.should_update_logs and not trainer.fit_loop._should_accumulate()
@@ -79,7 +86,11 @@ def _log(job: PrefixedJob, original: Any, connector: Any) -> None:
 
 
 def _worker_of(job: PrefixedJob, strategy: Any) -> Worker:
-    """An unedited script's own plugin for checkpoints may not expect further files."""
+    """Return this rank's ``Worker``.
+
+    It saves no file if an unedited script has a checkpoint plugin of its own, which may not expect
+    further files.
+    """
     serving = job.serving(strategy)
     has_peers = getattr(strategy, "world_size", 1) > 1 and strategy.lightning_module is not None
     has_files = has_peers and not (serving is job and _has_plugin(strategy))
@@ -95,14 +106,16 @@ def _is_plain_file(strategy: Any, path: str) -> bool:
     return not _has_plugin(strategy) and "://" not in path
 
 
-def _begin_save(job: PrefixedJob, original: Any, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+def _begin_save(
+    job: PrefixedJob, original: Callable[..., Any], trainer: Any, /, *args: Any, **kwargs: Any
+) -> Any:
     _worker_of(job, trainer.strategy).begin_save()
     return original(trainer, *args, **kwargs)
 
 
 def _save(
     job: PrefixedJob,
-    original: Any,
+    original: Callable[..., Any],
     strategy: Any,
     checkpoint: State,
     filepath: Any,
@@ -129,16 +142,24 @@ def _save(
     original(strategy, checkpoint, filepath, storage_options)
 
 
-def _remove(job: PrefixedJob, original: Any, strategy: Any, filepath: Any) -> None:
+def _remove(job: PrefixedJob, original: Callable[..., Any], strategy: Any, filepath: Any) -> None:
     original(strategy, filepath)
     if _worker_of(job, strategy).has_own_state:
         original(strategy, f"{filepath}.workers")
 
 
 def _read(
-    _: PrefixedJob, original: Any, strategy: Any, checkpoint_path: Any, *args: Any, **kwargs: Any
+    _: PrefixedJob,
+    original: Callable[..., Any],
+    strategy: Any,
+    checkpoint_path: Any,
+    *args: Any,
+    **kwargs: Any,
 ) -> Any:
-    """Read a checkpoint, and remember how, because the worker's file may hold the same objects."""
+    """Read a checkpoint, and remember the keywords with which it was read.
+
+    The worker's file may hold the same kinds of objects, so it is read with the same keywords.
+    """
     strategy.consensus_read = kwargs
     if not _has_plugin(strategy) and os.path.isfile(str(checkpoint_path)):
         intact(Path(checkpoint_path), with_tensors=False)
@@ -146,7 +167,9 @@ def _read(
         return original(strategy, checkpoint_path, *args, **kwargs)
 
 
-def _load(job: PrefixedJob, original: Any, strategy: Any, checkpoint: Mapping[str, Any]) -> None:
+def _load(
+    job: PrefixedJob, original: Callable[..., Any], strategy: Any, checkpoint: Mapping[str, Any]
+) -> None:
     original(strategy, checkpoint)
     worker = _worker_of(job, strategy)
     worker.adopt_resumed()

@@ -1,14 +1,14 @@
 """Ties a worker's file to the checkpoint that a framework has saved.
 
-A job without this package overwrites only the framework's files, and a kill may leave the files of
-some workers from an earlier save. The framework's files have no place for a mark. So a worker's
-file records what they held:
+The two can be from different saves: a job without this package overwrites only the framework's
+files, and a kill may leave some workers' files from an earlier save. The framework's files have no
+place for a mark (the ID of a save). So a worker's file records what those files held:
 
 - Workers that save together do so after the framework. They share a mark, and record a digest of
   the framework's optimizer file.
-- Others send no message, and that file may not be written yet. They record digests of the common
-  model's trained weights, which the framework restores. Rank 0 always does, because a user may
-  replace those weights.
+- Workers that save without any message cannot know that the optimizer file is written yet. They
+  record digests of the common model's trained weights, which the framework restores. Rank 0 always
+  records these digests, because a user may replace the weights.
 """
 
 import hashlib
@@ -46,7 +46,10 @@ def of_weights(models: Iterable[nn.Module]) -> dict[str, Any]:
 
 
 def is_of_other_save(state: dict[str, Any], folder: Path, models: Iterable[nn.Module]) -> bool:
-    """Compare a worker's file with the framework's, which may not hold all of the weights."""
+    """Tell whether a worker's file belongs to another save than the framework's files.
+
+    The framework may not have saved all weights, so it is enough if half of the digests match.
+    """
     if _BESIDE in state and _file_digest(folder) not in (_ABSENT, *state[_BESIDE]):
         return True
     recorded = state.get(_WEIGHTS, [])
@@ -62,12 +65,15 @@ def are_of_one_save(state: dict[str, Any] | None, transport: Transport) -> bool:
 
 
 def _file_digest(folder: Path) -> int:
-    """Hash blocks from all over the optimizer's file; the last holds its tensors' checksums."""
+    """Hash blocks from all over the framework's optimizer file, or return 0 if there is none.
+
+    The last block is included, because it holds the checksums of the file's tensors.
+    """
     for name in _OPTIMIZER_FILES:
         with suppress(OSError), (folder / name).open("rb") as file:
             last = max(0, file.seek(0, 2) - _BLOCK_BYTES)
             digest = hashlib.sha256()
-            for start in sorted({last * each // _SAMPLES for each in range(_SAMPLES + 1)}):
+            for start in sorted({last * sample // _SAMPLES for sample in range(_SAMPLES + 1)}):
                 file.seek(start)
                 digest.update(file.read(_BLOCK_BYTES))
             return int(digest.hexdigest()[:13], 16)

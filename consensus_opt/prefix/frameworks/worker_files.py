@@ -1,8 +1,9 @@
 """The file that each worker saves beside a framework's checkpoint, for an exact resume.
 
 The framework saves the common model and worker 0's optimizer. With local steps, a worker's file
-holds its own. Frozen tensors are left out: the framework's checkpoint or the base model has them.
-Unless all workers find their file of the same save (``marks.py``), all start from the common model.
+holds that worker's own weights and optimizer state. Frozen tensors are left out, because the
+framework's checkpoint or the base model has them. Unless all workers find their file of the same
+save (``marks.py``), all start from the common model.
 
 With identical workers a file adds only a rank's residuals and buffers. It is written and read
 without any message, and may be missing: a script may save or load on rank 0 alone.
@@ -33,7 +34,13 @@ type State = dict[str, Any]
 
 
 class File(NamedTuple):
-    """The file that a rank reads, among all files of a checkpoint, and whether it writes it too."""
+    """Identifies a rank's file among the workers' files of a checkpoint.
+
+    Attributes:
+        number: The number of the file that this rank reads.
+        total: The number of files.
+        is_writer: Whether this rank also writes the file.
+    """
 
     number: int
     total: int
@@ -45,7 +52,11 @@ class File(NamedTuple):
 
 
 class Worker:
-    """This rank's part of a framework's models and optimizers. Sharded ones have no such part."""
+    """Saves and loads this rank's own state of a framework's models and optimizers.
+
+    Models under FSDP2 or DeepSpeed get no file, because those libraries write checkpoints of their
+    own.
+    """
 
     def __init__(
         self, job: PrefixedJob, models: Sequence[nn.Module], optimizers: Sequence[Any]
@@ -54,24 +65,30 @@ class Worker:
         self._is_sharded = is_served and any(map(_is_sharded, models))
         is_served = is_served and bool(models) and not self._is_sharded
         self._job = job
-        self._models = {f"model {i}": each for i, each in enumerate(models) if is_served}
+        self._models = {f"model {i}": model for i, model in enumerate(models) if is_served}
         self._of_script = optimizers if is_served else ()
 
     @property
     def _optimizers(self) -> dict[str, ConsensusOptimizer]:
         found = enumerate(map(STEPS.hidden_of, self._of_script))
-        return {f"optimizer {i}": each for i, each in found if each is not None}
+        return {f"optimizer {i}": hidden for i, hidden in found if hidden is not None}
 
     @property
     def _hooks(self) -> dict[str, PrefixedHook]:
-        """The hooks that quantize without an optimizer; an earlier DDP may not be freed yet."""
+        """The DDP hooks that quantize without a hidden optimizer.
+
+        Only the latest DDP of each module counts, because an earlier DDP may not be freed yet.
+        """
         parameters = [p for model in self._models.values() for p in model.parameters()]
-        latest = {each.ddp().module: each for each in holding(parameters)}
-        return {f"hook {i}": each for i, each in enumerate(latest.values()) if each.quantizes}
+        latest = {hook.ddp().module: hook for hook in holding(parameters)}
+        return {f"hook {i}": hook for i, hook in enumerate(latest.values()) if hook.quantizes}
 
     @property
     def _differing(self) -> list[ConsensusOptimizer]:
-        return [each for each in self._optimizers.values() if each.workers.has_rounds]
+        """The optimizers that take local steps, whose workers therefore differ."""
+        return [
+            optimizer for optimizer in self._optimizers.values() if optimizer.workers.has_rounds
+        ]
 
     @property
     def differs(self) -> bool:
@@ -80,9 +97,12 @@ class Worker:
 
     @property
     def has_own_state(self) -> bool:
-        """Whether there is anything for a file; inside ``averaged()`` it is out of reach."""
+        """Whether there is state to put into a file.
+
+        Inside ``averaged()`` the worker's own state is out of reach.
+        """
         optimizers = self._optimizers.values()
-        is_in_place = all(each.mean_model.in_place is None for each in optimizers)
+        is_in_place = all(optimizer.mean_model.in_place is None for optimizer in optimizers)
         return is_in_place and bool(optimizers or self._hooks)
 
     @property
@@ -91,7 +111,7 @@ class Worker:
         if not self.differs:
             return File(dist.get_rank(), dist.get_world_size())
         *inside, across = self._differing[0].transport.levels()
-        return File(across.rank, across.size, all(each.rank == 0 for each in inside))
+        return File(across.rank, across.size, all(level.rank == 0 for level in inside))
 
     def _peers(self) -> Transport:
         """Return the ranks with which this one may save and load together."""
@@ -100,7 +120,10 @@ class Worker:
     # ------------------------------------------------------------------ saving
 
     def begin_save(self) -> None:
-        """Let the framework save the true mean; raise unless all ranks are here. Collective."""
+        """Put the workers' present mean into the model before the framework saves it; collective.
+
+        Under local steps this raises unless all ranks have come to the save.
+        """
         if self._is_sharded:
             self._job.training.take_mean()
         for optimizer in self._differing if self.has_own_state else ():
@@ -124,16 +147,25 @@ class Worker:
     def save(
         self, place: object, state: State, write_file: Callable[[State], None], is_collective: bool
     ) -> None:
-        """Add all parts to the marks in ``state``, and write it. If collective, all fail alike."""
+        """Add this rank's models, optimizers and residuals to ``state``, and write it.
+
+        Args:
+            place: Names the destination in an error.
+            state: The marks of the save, if there are any.
+            write_file: Writes the complete state.
+            is_collective: Whether all ranks save together. Then all raise if one fails to write.
+        """
         writers = self._peers() if is_collective else SoloTransport()
         models = list(self._models.values())
-        is_common = all(has_common_model(each.method) for each in self._differing)
+        is_common = all(has_common_model(optimizer.method) for optimizer in self._differing)
         if dist.get_rank() == 0 or (is_common and not state):
             state |= marks.of_weights(models)
         with own_weights():
-            state |= {key: self._of_model(each) for key, each in self._models.items()}
-            state |= {key: self._of_optimizer(each) for key, each in self._optimizers.items()}
-            state |= {key: each.save_residuals() for key, each in self._hooks.items()}
+            state |= {key: self._of_model(model) for key, model in self._models.items()}
+            state |= {
+                key: self._of_optimizer(optimizer) for key, optimizer in self._optimizers.items()
+            }
+            state |= {key: hook.save_residuals() for key, hook in self._hooks.items()}
             with raise_on_all_ranks(writers, f"write {place}"):
                 if self.file.is_writer:
                     write_file(state)
@@ -146,9 +178,11 @@ class Worker:
         state = model.state_dict()
         if not self.differs:
             state = {name: state[name] for name in _local_names(model)}
-        keep: list[Tensor] = [each for each in model.buffers() if each.is_floating_point()]
+        keep: list[Tensor] = [buffer for buffer in model.buffers() if buffer.is_floating_point()]
         keep += [p for p in model.parameters() if p.requires_grad or hasattr(p, "_ddp_ignored")]
-        keep += filter(torch.is_tensor, (p for each in self._differing for p in each.state))
+        keep += filter(
+            torch.is_tensor, (p for optimizer in self._differing for p in optimizer.state)
+        )
         return model_state.omit(state, model_state.common(state, SoloTransport(), keep))
 
     # ------------------------------------------------------------------ loading
@@ -168,10 +202,14 @@ class Worker:
         reader: Callable[[Path], Any] = read,
         load_common: Callable[[], None] = lambda: None,
     ) -> None:
-        """Follow the framework's load; ``load_common`` loads the weights that it has skipped."""
+        """Load this worker's file from a folder that the framework has just loaded.
+
+        ``load_common`` is called first, to load any weights that the framework has skipped.
+        """
 
         def find() -> Any:
-            # Without a message, this is how identical workers all raise for a damaged file.
+            # Identical workers send no message here. Each checks all files, so that all raise if
+            # one is damaged.
             for other in () if self.differs else folder.glob(f"worker-*-of-{self.file.total}.pt"):
                 intact(other, with_tensors=False)
             file = folder / self.file.name
@@ -212,7 +250,9 @@ class Worker:
             return False
         if marks.is_of_other_save(state, folder, self._models.values()):
             return False
-        return all(state[key][KEY]["clock"] == each.clock for key, each in optimizers.items())
+        return all(
+            state[key][KEY]["clock"] == optimizer.clock for key, optimizer in optimizers.items()
+        )
 
     def _restore(self, state: State, strict: bool) -> None:
         has_weights = _has_weights(state, self._optimizers)
@@ -240,7 +280,7 @@ def _has_weights(state: State, optimizers: Iterable[str]) -> bool:
 def _is_sharded(model: nn.Module) -> bool:
     """Recognize FSDP2 and DeepSpeed's engine, which write checkpoints of their own."""
     names = "_get_fsdp_state", "zero_optimization_stage"
-    return any(hasattr(type(each), name) for each in model.modules() for name in names)
+    return any(hasattr(type(module), name) for module in model.modules() for name in names)
 
 
 def _local_names(model: nn.Module) -> list[str]:

@@ -1,15 +1,16 @@
 """``consensus-opt run`` under FSDP2: finds the sharded models, and gives them replicas if asked.
 
 The patches are on the classes behind ``fully_shard``, because a script has usually imported that
-function before they start. A model stays plain HSDP until a hidden optimizer steps its parameters
-(``optimizer.py``). So a script that we cannot take over never trains without averaging.
+function before they are installed. A model with replicas stays plain HSDP (hybrid sharding, with an
+all-reduce between the replicas) until a hidden optimizer steps its parameters; see
+``optimizer.py``. So a script that we cannot take over never trains without averaging.
 """
 
 import sys
 from datetime import timedelta
 from functools import partial
 from inspect import Signature, signature
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 import torch
@@ -30,6 +31,9 @@ from consensus_opt.prefix.job import PrefixedJob
 from consensus_opt.prefix.notices import say_on_rank_0
 from consensus_opt.worker.engine import Engine
 lazy from consensus_opt.prefix.fsdp.optimizer import adopt, allows, copy_first_replica
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 _PACKAGE = "torch.distributed.fsdp._fully_shard"
 
@@ -54,7 +58,9 @@ class ShardedModels:
         self._frozen = FrozenGroups()
         self._may_differ: WeakSet[Any] = WeakSet()
 
-    def add(self, original: Any, state: Any, modules: Any, *args: Any, **kwargs: Any) -> None:
+    def add(
+        self, original: Callable[..., Any], state: Any, modules: Any, *args: Any, **kwargs: Any
+    ) -> None:
         """Remember the modules of one call of ``fully_shard``."""
         original(state, modules, *args, **kwargs)
         if dist.get_world_size() == 1:
@@ -74,10 +80,14 @@ class ShardedModels:
     def _roots(self) -> list[nn.Module]:
         """Return the sharded modules that are not inside another one."""
         modules = list(self._modules)
-        inner = {id(each) for outer in modules for each in outer.modules() if each is not outer}
-        return [each for each in modules if id(each) not in inner]
+        inner = {
+            id(module) for outer in modules for module in outer.modules() if module is not outer
+        }
+        return [module for module in modules if id(module) not in inner]
 
-    def _construct_group(self, original: Any, group: Any, /, *args: Any, **kwargs: Any) -> None:
+    def _construct_group(
+        self, original: Callable[..., Any], group: Any, /, *args: Any, **kwargs: Any
+    ) -> None:
         """Construct a group of parameters, on a hybrid mesh in place of one over all ranks."""
         given = signature(original).bind(group, *args, **kwargs).arguments
         if self.job.options.streaming is not None and not allows(self.job, given["offload_policy"]):
@@ -89,7 +99,7 @@ class ShardedModels:
             original(**given)
             return
         with_replicas = partial(self._construct_replicas, original, size)
-        if self._meshes or any(each.requires_grad for each in given["params"]):
+        if self._meshes or any(p.requires_grad for p in given["params"]):
             with_replicas(group, given)
             self._frozen.replicate()
         else:
@@ -97,7 +107,7 @@ class ShardedModels:
             self._frozen.add(group, with_replicas)
 
     def _construct_replicas(
-        self, construct: Any, size: int, group: Any, given: dict[str, Any]
+        self, construct: Callable[..., None], size: int, group: Any, given: dict[str, Any]
     ) -> None:
         mesh = self._hybrid_mesh(given["mesh_info"].mesh, size)
         hybrid = HSDPMeshInfo(mesh, shard_mesh_dim=1, replicate_mesh_dim=0)
@@ -109,14 +119,14 @@ class ShardedModels:
         construct(**given)
 
     def _can_divide(self, given: dict[str, Any], size: int) -> bool:
+        """Tell whether a group with these arguments can have replicas of ``size`` ranks."""
         ranks = dist.get_world_size()
         spans_job = getattr(given["mesh_info"], "shard_mesh_size", 1) == ranks
         if Connection.is_in_use or not (spans_job and _is_proper_divisor(size, ranks)):
             return False
         place = given["shard_placement_fn"] or (lambda _: None)
         has_other_mesh = any(
-            hasattr(each, "placements") or hasattr(place(each), "mesh_info")
-            for each in given["params"]
+            hasattr(p, "placements") or hasattr(place(p), "mesh_info") for p in given["params"]
         )
         return not has_other_mesh and allows(self.job, given["offload_policy"])
 
@@ -139,15 +149,19 @@ class ShardedModels:
             )
         return self._meshes[key]
 
-    def _start_group(self, original: Any, group: Any) -> None:
-        """Precede the first forward pass. A script without replicas need not seed ranks alike."""
+    def _start_group(self, original: Callable[..., Any], group: Any) -> None:
+        """Initialize a group before its first forward pass, and make its new replicas equal.
+
+        They may differ, because a script that was written without replicas need not seed its ranks
+        alike.
+        """
         original(group)
         if group in self._may_differ:
             self._may_differ.remove(group)
             copy_first_replica(group)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
+    def _before_step(self, optimizer: Optimizer, *_: object) -> None:
         """Adopt an optimizer for quantized gradients, or say why it stays with plain FSDP."""
         if Connection.is_in_use or isinstance(optimizer, HiddenOptimizer):
             return
@@ -168,8 +182,10 @@ class ShardedModels:
         self._frozen.prepare_step(optimizer)
         return adopt(self.job, optimizer, self._roots(), self._obstacles)
 
-    def _reduce(self, names: Signature, original: Any, /, *args: Any, **kwargs: Any) -> Any:
-        """Precede the reduction of a group's gradients."""
+    def _reduce(
+        self, names: Signature, original: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Call FSDP's reduction of a group's gradients, corrected for replicas of one rank."""
         given = names.bind(*args, **kwargs).arguments
         if self._meshes and self.job.options.replica_size == 1:
             _divide_once(given)

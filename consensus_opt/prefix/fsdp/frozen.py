@@ -1,9 +1,10 @@
-"""``--replica-size`` under FSDP2 begins only when the job trains a sharded parameter.
+"""``--replica-size`` under FSDP2 takes effect only when the job trains a sharded parameter.
 
 If FSDP holds only a frozen model, such as the teacher of a student in DDP, that model keeps the
 script's mesh. Once FSDP trains anything, frozen parameters need the same replicas: scripts combine
-them with trained ones, and their all-gathers should stay off the slow link. At ``fully_shard`` it
-is open which will happen, so a group of frozen parameters may be sharded a second time.
+them with trained ones, and their all-gathers should stay off the slow link. When ``fully_shard`` is
+called, it is not yet known which case applies, so a group of frozen parameters may be sharded a
+second time.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -18,7 +19,7 @@ lazy from torch.distributed.tensor import DTensor, Replicate
 from consensus_opt.worker.engine import Engine
 
 type Construct = Callable[[Any, dict[str, Any]], None]
-"""Gets a group and the arguments of ``FSDPParamGroup.__init__``, which it calls with replicas."""
+"""Calls ``FSDPParamGroup.__init__`` for a group with the given arguments, but with replicas."""
 _SETTINGS = "modules", "mesh_info", "post_forward_mesh_info", "device", "offload_policy"
 """The arguments that a group keeps as attributes."""
 
@@ -36,7 +37,7 @@ class FrozenGroups:
     def watch(self, modules: Iterable[Any]) -> None:
         """Follow the passes and loads of these modules, unless all their parameters are trained."""
         for module in modules:
-            if not all(each.requires_grad for each in module.parameters()):
+            if not all(p.requires_grad for p in module.parameters()):
                 module.register_forward_pre_hook(self._before_forward, prepend=True)
                 module.register_load_state_dict_pre_hook(self._before_load)
 
@@ -55,16 +56,18 @@ class FrozenGroups:
             state.update({key: _on_mesh_of(parameter, value) for key, value in state.items()})
 
     def _parameters(self) -> Iterator[Tensor]:
-        return (each.sharded_param for group in self._groups for each in group.fsdp_params)
+        return (sharded.sharded_param for group in self._groups for sharded in group.fsdp_params)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _before_forward(self, module: Any, *_: Any) -> None:
+    def _before_forward(self, module: Any, *_: object) -> None:
         """Notice unfrozen parameters before FSDP's own hook, and before they have gradients."""
         is_outermost = module._get_fsdp_state()._is_root is not False
-        if is_outermost and any(each.requires_grad for each in self._parameters()):
+        if is_outermost and any(p.requires_grad for p in self._parameters()):
             self.replicate()
 
-    def _before_load(self, module: nn.Module, state: dict[str, Any], prefix: str, *_: Any) -> None:
+    def _before_load(
+        self, module: nn.Module, state: dict[str, Any], prefix: str, *_: object
+    ) -> None:
         """Accept a rank's own file of shards, whether or not it was saved with replicas."""
         for name, parameter in module.named_parameters(prefix[:-1], remove_duplicate=False):
             if _lacks_replicas_of(parameter, state.get(name)):
@@ -79,8 +82,8 @@ def _shard_again(group: Any, construct: Construct) -> None:
     """Replace a group's shards. The script and its optimizer keep their parameter objects."""
     group.reshard()
     earlier = group.fsdp_params
-    wholes = [_unshard(each) for each in earlier]
-    placements = {id(p): each.fsdp_placement for p, each in zip(wholes, earlier, strict=True)}
+    wholes = [_unshard(sharded) for sharded in earlier]
+    placements = {id(p): sharded.fsdp_placement for p, sharded in zip(wholes, earlier, strict=True)}
     settings = {name: getattr(group, name) for name in _SETTINGS}
     settings["mp_policy"] = earlier[0].mp_policy
     fresh = object.__new__(type(group))
@@ -119,7 +122,7 @@ def _take_over(parameter: Any, sharded: Any) -> None:
 
 
 def _lacks_replicas_of(tensor: Any, other: Any) -> bool:
-    """Tell whether a tensor is spread over the same ranks as a hybrid one, but without replicas."""
+    """Tell whether ``tensor`` is on a flat mesh and ``other`` on a hybrid mesh of the same size."""
     if not (hasattr(tensor, "placements") and hasattr(other, "placements")):
         return False
     mesh, hybrid = tensor.device_mesh, other.device_mesh
@@ -127,7 +130,7 @@ def _lacks_replicas_of(tensor: Any, other: Any) -> bool:
 
 
 def _on_mesh_of(parameter: Any, value: Any) -> Any:
-    """Give a value the replicas of its parameter, if it lacks them; then it is collective."""
+    """Return a value on its parameter's hybrid mesh; collective if the value has to be moved."""
     if not _lacks_replicas_of(value, parameter):
         return value
     mesh = parameter.device_mesh

@@ -2,6 +2,7 @@
 
 The parameters keep their hybrid mesh, so the script's clipping and checkpoints work as before. Only
 FSDP's groups of parameters forget the other replicas, and then act as ``fsdp.consensus()`` expects.
+Such a group is called *routed* here.
 """
 
 from typing import Any
@@ -52,18 +53,21 @@ def adopt(
             _set_mesh_info(group, group.mesh_info.hybrid)
             copy_first_replica(group)
     if not all(map(_is_routed, groups)):
-        for each in (optimizer, *roots):
-            obstacles[each] = obstacle
+        for owner in (optimizer, *roots):
+            obstacles[owner] = obstacle
     return None
 
 
 def _sharded(model: nn.Module) -> list[Any]:
     """Return FSDP's parameters, also while the modules hold all-gathered ones."""
-    return [each.sharded_param for group in parameter_groups(model) for each in group.fsdp_params]
+    return [param.sharded_param for group in parameter_groups(model) for param in group.fsdp_params]
 
 
 def _as_one_module(roots: list[nn.Module]) -> nn.Module:
-    """Prefer the module of an earlier optimizer, so that no gradient is averaged twice."""
+    """Return one module that holds all these roots.
+
+    The module of an earlier optimizer is preferred, so that no gradient is averaged twice.
+    """
     group = next(parameter_groups(roots[0]))
     if _is_routed(group) and set(roots) <= set(group.mesh_info.model.modules()):
         earlier: nn.Module = group.mesh_info.model
@@ -90,8 +94,12 @@ def _obstacle(job: PrefixedJob, model: nn.Module, engine: FullyShardedEngine) ->
     return ""
 
 
-def allows(job: PrefixedJob, offload_policy: Any) -> bool:
-    """Tell whether the method works with this policy; a GPU quantizes its own gradients."""
+def allows(job: PrefixedJob, offload_policy: object) -> bool:
+    """Tell whether the job's method works with this offload policy.
+
+    Methods with identical workers compress gradients on the GPU, so they rule out offloading to the
+    CPU.
+    """
     quantizes = job.options.method.keeps_workers_identical
     return not (quantizes and isinstance(offload_policy, CPUOffloadPolicy))
 
@@ -122,7 +130,7 @@ class _InsideReplica(FSDPMeshInfo):
     """Describes a hybrid mesh without its replicas, so that FSDP leaves out the all-reduce.
 
     Attributes:
-        hybrid: The description that it replaces.
+        hybrid: The mesh info with replicas, which this object replaces.
         replicas: The number of replicas.
         model: The module whose quantized gradients are averaged for as long as it lives.
     """
@@ -148,7 +156,7 @@ def _set_mesh_info(group: Any, info: Any) -> None:
 def copy_first_replica(group: Any) -> None:
     """Broadcast those parameters of an HSDP group that differ between the replicas; collective."""
     replicas = group.mesh_info.replicate_process_group
-    shards = [local(each.sharded_param) for each in group.fsdp_params]
+    shards = [local(param.sharded_param) for param in group.fsdp_params]
     for shard in unequal([each for each in shards if each.numel()], replicas, group.device):
         say_on_rank_0("FSDP's replicas have different weights, so the first broadcasts its own.")
         values = shard.to(group.device).contiguous()
@@ -195,13 +203,13 @@ class _QuantizingOptimizer(_OptimizerOfFSDP):
         """Ignore the state of local steps, which a full state dict brings to rank 0 alone."""
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _before_update(self, optimizer: Optimizer, *_: Any) -> None:
+    def _before_update(self, optimizer: Optimizer, *_: object) -> None:
         if self.workers.engine.begin_step():
             self._open_step = Step(optimizer.step)
             self.workers.own.before_update(self._open_step)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _after_update(self, *_: Any) -> None:
+    def _after_update(self, *_: object) -> None:
         if self._open_step is not None:
             self.workers.own.after_update(self._open_step)
             self._open_step = None

@@ -1,7 +1,8 @@
-"""Keeps the workers' common model in the weights, and swaps a worker's own in where it trains.
+"""Keeps the common model in the weights, and swaps the worker's own values in for training.
 
-The weights are ordinary tensors, so threads, compiled functions and rank 0 alone may read them.
-What a script writes is added to the worker's own weights, so a mask or a decay reaches both.
+The common model is the workers' mean as of the latest round. The weights stay ordinary tensors, so
+other threads, compiled functions and rank 0 alone may read them. Any change that a script makes to
+the weights is added to the worker's own values, so a mask or a decay reaches both.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -16,12 +17,14 @@ from consensus_opt.transports.tensors import local, norms, without_autocast
 
 
 class _Copies:
-    """The worker's own and the common values of one weight, which all its optimizers share.
+    """The worker's own values and the common values of one weight.
+
+    All optimizers of the weight share this object.
 
     Attributes:
         place: The memory of the weight.
         pruned: Marks the values that the script keeps setting to zero, if there are any.
-        depth: The number of open blocks that have asked for the worker's own values.
+        depth: The number of open ``with`` blocks that have asked for the worker's own values.
         is_released: Whether the weight keeps what it holds, and is no longer swapped.
     """
 
@@ -46,10 +49,11 @@ class _Copies:
             self.own, self.common, self.pruned = place.clone(), place.clone(), None
 
     def find_pruned(self) -> None:
-        """Find the zeros that the script has written to a new mean, or has left in it.
+        """Find pruned values: the zeros that the script has written to a new mean or left in it.
 
-        Until the next mean its mask changes nothing, and so could not be seen again. A weight
-        that is all zeros has only been reset.
+        This has to happen while the mean is new. Until the next mean, applying the script's mask
+        again changes nothing, so the mask could not be seen. A weight that is all zeros counts as
+        reset, and not as pruned.
         """
         is_zero = self.place == 0
         is_written = self.common != 0
@@ -58,7 +62,11 @@ class _Copies:
 
 
 _COPIES: WeakValueDictionary[int, _Copies] = WeakValueDictionary()
-"""By the ``id`` of each weight. When its last optimizer is freed, it keeps the common values."""
+"""The copies of each weight, by the weight's ``id``.
+
+When the last optimizer of a weight is freed, its entry goes, and the weight keeps the common
+values.
+"""
 
 
 class CommonModel:
@@ -66,7 +74,7 @@ class CommonModel:
 
     Attributes:
         has_loaded_weights: Whether a state dict was loaded into the model since the last swap.
-        has_loaded_state: The same for the optimizer.
+        has_loaded_state: Whether one was loaded into the optimizer since the last swap.
     """
 
     def __init__(self, weights: Weights) -> None:
@@ -79,25 +87,28 @@ class CommonModel:
     @property
     def is_kept(self) -> bool:
         """Whether any weight has values of the worker's own beside the common ones."""
-        return any(not each.is_released for each in self._copies.values())
+        return any(not copies.is_released for copies in self._copies.values())
 
     def keep(self, tensors: Sequence[Tensor]) -> None:
-        """Serve these weights. For a new one, the present values are both own and common."""
+        """Manage exactly these weights from now on.
+
+        For a weight that is new, the present values become both the own and the common values.
+        """
         with _writing():
-            found = (_COPIES.get(id(each)) or _Copies(each) for each in tensors)
-            self._copies = {id(each.tensor): each for each in found}
+            found = (_COPIES.get(id(tensor)) or _Copies(tensor) for tensor in tensors)
+            self._copies = {id(copies.tensor): copies for copies in found}
         _COPIES.update(self._copies)
 
     def release(self) -> None:
         """Leave the present values in the weights for good, because all workers have them."""
-        for key, each in self._copies.items():
-            if not each.is_released:
-                each.is_released = True
+        for key, copies in self._copies.items():
+            if not copies.is_released:
+                copies.is_released = True
                 del _COPIES[key]
         self.drop()
 
     def drop(self) -> None:
-        """Serve no weight any more; other optimizers go on serving theirs."""
+        """Stop managing all weights. Other optimizers that share a weight go on swapping it."""
         self._copies = {}
 
     def update(self, tensors: Iterable[Tensor], values: Iterable[Tensor]) -> None:
@@ -109,9 +120,11 @@ class CommonModel:
         self._is_new = True
 
     def set_aside(self) -> dict[int, Tensor]:
-        """Return the worker's own values of the weights that hold common ones, by their ``id``."""
+        """Return the worker's own values of the weights that now hold common values, by ``id``."""
         found = self._copies.items()
-        return {key: each.own for key, each in found if not (each.depth or each.is_released)}
+        return {
+            key: copies.own for key, copies in found if not (copies.depth or copies.is_released)
+        }
 
     # ------------------------------------------------------------------ the swap
 
@@ -124,7 +137,10 @@ class CommonModel:
 
     @contextmanager
     def training_pass(self, is_backward: bool) -> Iterator[None]:
-        """The same for a pass. An engine keeps what it has gathered until its backward pass."""
+        """Return a block with the worker's own weights, for a forward or a backward pass.
+
+        What a sharding engine has gathered for the forward pass is kept until the backward pass.
+        """
         self._find_pruned()
         self._is_new = False
         awaits_backward = not is_backward and torch.is_grad_enabled()
@@ -132,7 +148,7 @@ class CommonModel:
             yield
 
     def _find_pruned(self) -> None:
-        """Look at what the script has written to a new mean, before a swap takes that in."""
+        """Look for pruned values in a new mean, before a swap takes in the script's changes."""
         if not self._is_new:
             return
         copies = [each for each in self._copies.values() if not (each.depth or each.is_released)]
@@ -150,6 +166,11 @@ class CommonModel:
 
     @contextmanager
     def _swapped(self, releases_before: bool, releases_after: bool) -> Iterator[None]:
+        """Put the worker's own values into the weights for the time of a block.
+
+        The arguments say whether an engine drops its gathered copies at the first and at the second
+        swap.
+        """
         held = [each for each in self._copies.values() if not each.is_released]
         with self._changing([each for each in held if not each.depth], releases_before) as copies:
             self._put_own(copies)
@@ -182,6 +203,7 @@ class CommonModel:
         self.has_loaded_weights = self.has_loaded_state = False
 
     def _put_own(self, copies: list[_Copies]) -> None:
+        """Add the script's changes to the worker's own values, and put those into the weights."""
         if not copies:
             return
         if self.has_loaded_weights:
@@ -205,6 +227,7 @@ class CommonModel:
                 each.pruned = None
 
     def _put_common(self, copies: list[_Copies]) -> None:
+        """Store the weights as the worker's own values, and put the common values back."""
         if copies:
             places, own, common = _columns(copies)
             torch._foreach_copy_(own, places)

@@ -1,7 +1,8 @@
 """Finds the scripts that rely on averaged gradients, so that local steps cannot serve them.
 
-A job falls back on identical workers for the reasons that all ranks find in the same step. What
-only a comparison of the ranks shows has parted their scripts already, and ends the job.
+If all ranks find an obstacle in the same step, the job falls back: it goes on with identical
+workers and quantized gradients. An obstacle that only a comparison of the ranks reveals ends the
+job, because the ranks' scripts have already gone different ways by then.
 """
 
 from collections.abc import Callable, Iterable
@@ -36,11 +37,11 @@ MODELS_DIFFER = (
 )
 READS_MASTERS = "the script reads DeepSpeed's master weights, which are each worker's own"
 _CHANGES = 2
-"""One change of a parameter may be a load; so many show that it is trained."""
+"""This many changes show that a parameter is trained; a single change may be a load."""
 _SAMPLED_VALUES = 1024
-"""The ranks compare so many values of each weight."""
+"""The ranks compare up to this many values of each weight."""
 _ROUNDINGS = 4
-"""A change of up to so many units in the last place is no write."""
+"""A change of up to this many units in the last place counts as rounding, and not as a write."""
 
 
 def refusal(workers: Workers, reason: str) -> ValueError:
@@ -64,23 +65,24 @@ class WeightSample:
     """Some values of each weight, to which the script's later writes are compared."""
 
     def __init__(self, weights: Iterable[Tensor]) -> None:
-        self._weights = [each for each in weights if local(each).numel()]
+        self._weights = [weight for weight in weights if local(weight).numel()]
         self._before = self._read()
 
     def _read(self) -> Tensor:
-        rows = (storage_of(each).reshape(-1) for each in self._weights)
+        rows = (storage_of(weight).reshape(-1) for weight in self._weights)
         parts = [row[:: 1 + len(row) // _SAMPLED_VALUES] for row in rows] or [torch.zeros(1)]
-        return torch.cat([each.to(parts[0].device) for each in parts])
+        return torch.cat([part.to(parts[0].device) for part in parts])
 
     def start_checksum(self) -> Callable[[], int]:
-        """Start to copy the present values to the host; return what gives their checksum.
+        """Start to copy the sampled values to the host, and return a function for their checksum.
 
-        It ignores the rounding error of a write that the script has taken back, as SAM does.
+        The checksum ignores the rounding error of a write that the script has taken back, as SAM
+        does.
         """
         values = self._read()
         if values.shape == self._before.shape:
             before = self._before.to(values)
-            precision = max((torch.finfo(each.dtype).eps for each in self._weights), default=0)
+            precision = max((torch.finfo(weight.dtype).eps for weight in self._weights), default=0)
             rounding = _ROUNDINGS * precision * (before.abs() + before.abs().mean())
             values = torch.where((values - before).abs() <= rounding, before, values)
         on_host = start_copy_to_host(values)
@@ -114,24 +116,27 @@ class UpdateWatch:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _count(self, were_of_update: bool) -> None:
-        """Take note of the calls since the last count."""
+        """Count the collective calls since the last count, and note if the update has made any."""
         groups = self._collectives.counts().values()
-        calls = sum(each.begun for each in groups if not self._worker.issuperset(each.ranks))
+        calls = sum(group.begun for group in groups if not self._worker.issuperset(group.ranks))
         self.has_communicated |= were_of_update and calls != self._calls
         self._calls = calls
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _begin(self, _: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def _begin(self, _: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         self._depth += 1
         if self._depth > 1:  # a subclass calls the step of its base class, which has the same hooks
             return None
         self._count(were_of_update=False)
         optimizer, *rest = args
-        keywords = {name: self._outside(each) for name, each in kwargs.items()}
+        keywords = {name: self._outside(value) for name, value in kwargs.items()}
         return (optimizer, *map(self._outside, rest)), keywords
 
     def _outside(self, argument: Any) -> Any:
-        """Leave a closure out: it holds the forward and the backward pass."""
+        """Wrap an argument that is a closure, so that its collective calls are not counted.
+
+        A closure runs the forward and the backward pass, which are not part of the update.
+        """
         is_closure = callable(argument) and not isinstance(argument, torch.nn.Module)
         return partial(self._call_closure, argument) if is_closure else argument
 
@@ -144,7 +149,7 @@ class UpdateWatch:
             self._count(were_of_update=False)
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def _end(self, *_: Any) -> None:
+    def _end(self, *_: object) -> None:
         self._depth = max(0, self._depth - 1)
         self._count(were_of_update=True)
 
@@ -152,7 +157,7 @@ class UpdateWatch:
 class UnaveragedParameters:
     """Notices that parameters change, although no optimizer has taken a step with them.
 
-    Those that never change are harmless, as a backbone that a script has not frozen.
+    Parameters that never change are harmless, such as a backbone that the script has not frozen.
     """
 
     def __init__(self, candidates: Iterable[Tensor]) -> None:
@@ -162,11 +167,11 @@ class UnaveragedParameters:
         self._changes: Tensor | None = None
 
     def compare(self) -> None:
-        """Compare them with their values in the last backward pass, without waiting for a GPU."""
+        """Compare the parameters' norms with those of the last call, without waiting for a GPU."""
         trained = [p for p in self._candidates if p.requires_grad]
         if not trained:
             return
-        now = norms([local(each).detach() for each in trained])
+        now = norms([local(p).detach() for p in trained])
         are_same = list(map(id, trained)) == list(map(id, self._trained))
         if self._norms is not None and are_same and self._norms.device == now.device:
             has_changed = (now - self._norms).abs().gt(0).any().long()
@@ -176,5 +181,5 @@ class UnaveragedParameters:
 
     @property
     def are_trained(self) -> Tensor | bool:
-        """Whether the script trains them."""
+        """Whether the parameters have changed often enough to count as trained."""
         return self._changes is not None and self._changes >= _CHANGES

@@ -1,8 +1,14 @@
-"""Surrounds the steps of an optimizer with local steps, for a script that knows nothing of them."""
+"""Surrounds the steps of an optimizer with local steps, for a script that knows nothing of them.
+
+Each such optimizer has a *supervisor*. It keeps the common model (the workers' mean as of the
+latest round) in the weights, and swaps the worker's own weights in for training passes and steps.
+It also checks that the script works with local steps, and otherwise makes the job fall back on
+identical workers, or raises an error.
+"""
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
@@ -26,12 +32,15 @@ from consensus_opt.rounds.latest_mean import Mean, computes_mean
 from consensus_opt.rounds.monitoring.script_check import ScriptCheck
 
 _MISSED_PASSES = 3
-"""After each of the first misses, modules further inside the model are watched too."""
+"""The job falls back after this many steps in a row in which no training pass was seen.
+
+After each miss, modules further inside the model are watched too.
+"""
 _IDLE_PASSES = 64
-"""An optimizer that misses so many backward passes beyond its usual ones is no longer in use."""
+"""An optimizer counts as unused after this many backward passes beyond twice its usual number."""
 
 SUPERVISORS: WeakKeyDictionary[Supervisor, None] = WeakKeyDictionary()
-"""Those of this process, as a set that has the same order on all ranks."""
+"""The supervisors of this process, as a set that has the same order on all ranks."""
 
 
 class Job(Protocol):
@@ -44,7 +53,11 @@ class Job(Protocol):
 
 
 def has_common_model(method: Method) -> bool:
-    """Tell whether a method keeps one. Beside messages of one bit, a mean would cost too much."""
+    """Tell whether the script gets a common model under this method.
+
+    Methods that send the model in one bit have none: a mean would cost too much beside such small
+    messages.
+    """
     return model_compressor(method.compress) is None
 
 
@@ -55,7 +68,11 @@ def steps_between_means(method: Method) -> float:
 
 
 def _rounds_between_means(method: Method) -> int:
-    """Gossip and streamed rounds give no mean, which then adds up to a quarter to their bytes."""
+    """Return the number of rounds between two means, for a method whose rounds give no mean.
+
+    Gossip and streamed rounds need an extra all-reduce for it, which adds up to a quarter to their
+    bytes.
+    """
     return max(8, 4 * method.cycle)
 
 
@@ -63,22 +80,23 @@ def _rounds_between_means(method: Method) -> int:
 def own_weights() -> Iterator[None]:
     """Return a block in which all models of this process have the worker's own weights."""
     with ExitStack() as stack:
-        for each in list(SUPERVISORS):
-            stack.enter_context(each.own_weights())
+        for supervisor in list(SUPERVISORS):
+            stack.enter_context(supervisor.own_weights())
         yield
 
 
 class Supervisor:
-    """Keeps the common model of one optimizer, which keeps it alive.
+    """Keeps the common model of one optimizer, and checks that the script suits local steps.
 
-    It does nothing until the optimizer takes a local step.
+    The optimizer keeps its supervisor alive. The supervisor does nothing until the optimizer takes
+    a local step.
 
     Args:
         job: The job, which may fall back on identical workers.
-        number: It identifies the optimizer on all ranks.
-        optimizer: The optimizer.
-        weights: Its weights.
-        on_start: Is called in the first local step.
+        number: Identifies the optimizer on all ranks.
+        optimizer: The optimizer whose steps are supervised.
+        weights: The tensors with which the optimizer's model computes.
+        on_start: A function to call in the first local step.
     """
 
     def __init__(
@@ -144,15 +162,18 @@ class Supervisor:
         self._undo.enter_context(optimizer.register_load_state_dict_post_hook(self._note_state))
         self._on_start()
 
-    def _note_loaded_weights(self, *_: Any) -> None:
+    def _note_loaded_weights(self, *_: object) -> None:
         self.common_model.has_loaded_weights = True
 
-    def _note_state(self, _: Any) -> None:
+    def _note_state(self, _: object) -> None:
         self.common_model.has_loaded_state = True
 
     @property
     def _check(self) -> ScriptCheck:
-        """What the headers of rounds compare. Identical workers send no such headers."""
+        """The facts about the script that the ranks compare in the header of each round.
+
+        Identical workers send no such headers, so for them this is a new, empty object.
+        """
         rounds = self._workers.rounds
         return ScriptCheck() if rounds is None else rounds.context.diagnostics.script
 
@@ -187,7 +208,9 @@ class Supervisor:
                 self._is_new = True
 
     @contextmanager
-    def _around_mean_model(self, around: Any, is_permanent: bool) -> Iterator[None]:
+    def _around_mean_model(
+        self, around: Callable[[bool], AbstractContextManager[object]], is_permanent: bool
+    ) -> Iterator[None]:
         """Surround ``averaged()`` and ``synchronize()``, which need the workers' own weights."""
         with self.own_weights(), around(is_permanent):
             yield
@@ -211,17 +234,22 @@ class Supervisor:
         ):
             self.common_model.update(self._tensors, map(storage_of, self._tensors))
             self._take_latest_mean()  # a delayed round has an older one
-            means = [each.clone() for each in self._running_statistics()]
+            means = [statistic.clone() for statistic in self._running_statistics()]
         for statistic, mean in zip(self._running_statistics(), means, strict=True):
             statistic.data.copy_(mean)
         self._is_exact = self._is_new = True
 
     def _running_statistics(self) -> list[Tensor]:
         buffers = nn.ModuleList(self.optimizer.models).named_buffers()
-        return [each for name, each in buffers if name.endswith(("running_mean", "running_var"))]
+        return [
+            buffer for name, buffer in buffers if name.endswith(("running_mean", "running_var"))
+        ]
 
     def take_mean_anew(self) -> None:
-        """Follow a load of each worker's own weights, or the end of ``hvd.join()``; collective."""
+        """Reset the checks of the script, and take the workers' mean again; collective.
+
+        Call it after each worker has loaded its own weights, and after ``hvd.join()``.
+        """
         self._is_exact = False
         self._sample = self._checksum = None
         self._has_gradients = False
@@ -248,13 +276,16 @@ class Supervisor:
             self.common_model.drop()
 
     def _finds_gradients(self) -> bool:
-        return any(each.grad is not None for each in self._tensors)
+        return any(tensor.grad is not None for tensor in self._tensors)
 
     # ------------------------------------------------------------------ a step
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _begin_step(self) -> Callable[[bool], None] | None:
-        """Put the worker's own weights in place; return what ends the step, if this is one."""
+        """Put the worker's own weights in place, and return the function that ends the step.
+
+        Return None if this call needs no supervision, as when it only accumulates gradients.
+        """
         workers = self._workers
         is_needed = workers.has_rounds or self.common_model.is_kept
         if self._is_in_step or not (is_needed and workers.engine.begin_step()):
@@ -266,8 +297,8 @@ class Supervisor:
         due: Calls = []
         with ExitStack() as block:
             if not workers.engine.weights():  # DeepSpeed has yet to copy what a hook writes
-                for each in self.optimizer, self.optimizer.inner:
-                    block.enter_context(postponed_hooks(each, due))
+                for optimizer in self.optimizer, self.optimizer.inner:
+                    block.enter_context(postponed_hooks(optimizer, due))
             block.enter_context(self.own_weights())
             block.callback(setattr, self, "_is_in_step", False)
             self._is_in_step = True
@@ -286,7 +317,11 @@ class Supervisor:
         self.optimizer.mean_model.other_buffers = "local" if rule is False else "rank 0"
 
     def _compare_common_model(self) -> None:
-        """Give the headers a checksum of each new common model, as the script has left it."""
+        """Give the rounds' headers a checksum of each new common model, as the script has left it.
+
+        The ranks compare the checksums, to notice a script that changes the weights differently on
+        each rank.
+        """
         if self._checksum is not None:
             self._check.model = self._checksum()
             self._checksum = None
@@ -295,12 +330,16 @@ class Supervisor:
             self._sample = None
 
     def _sample_new_model(self) -> None:
-        """Note a new common model before the script sees it, and what may be trained by hand."""
+        """Sample a new common model before the script sees it.
+
+        The sample also covers parameters outside of the optimizer, which the script may update by
+        hand.
+        """
         if self._is_new and self.common_model.is_kept and not self._is_in_pass:
             workers = self._workers
             others = workers.context.inventory.untrained().values()
             is_averaged = workers.own.route.averages_whole_model
-            by_hand = [each for each in others if is_averaged and each.requires_grad]
+            by_hand = [p for p in others if is_averaged and p.requires_grad]
             self._sample = obstacles.WeightSample([*self._tensors, *by_hand])
         self._is_new = False
 
@@ -308,6 +347,7 @@ class Supervisor:
     def _end_step(
         self, block: ExitStack, due: Calls, expects_pass: bool, is_complete: bool
     ) -> None:
+        """Put the common model back, and after a complete step run the postponed hooks."""
         with block:
             self._is_exact = self._has_gradients = False
             if is_complete:
@@ -352,6 +392,7 @@ class Supervisor:
     # ------------------------------------------------------------------ identical workers
 
     def _obstacle(self) -> str:
+        """Return why this script cannot go on with local steps, or an empty text."""
         if self._update is not None and self._update.has_communicated:
             return obstacles.COMMUNICATES
         if self._missed_passes >= _MISSED_PASSES:
@@ -376,5 +417,5 @@ class Supervisor:
 def _ranks_of_worker(workers: Workers) -> set[int]:
     levels: Any = workers.context.transport.levels()
     *inside, across = levels
-    parts = [each for each in (*inside, workers.shards) if each.size > 1]
-    return {across.job_ranks[across.rank], *(rank for each in parts for rank in each.job_ranks)}
+    parts = [level for level in (*inside, workers.shards) if level.size > 1]
+    return {across.job_ranks[across.rank], *(rank for part in parts for rank in part.job_ranks)}

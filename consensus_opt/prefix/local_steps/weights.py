@@ -21,15 +21,15 @@ class Weights:
     def __init__(self, models: Sequence[nn.Module]) -> None:
         self._models = whole = nn.ModuleList(models)
         self._has_merging_layers = bool(Modes(models).written)
-        is_sharded = any(hasattr(each, "_get_fsdp_state") for each in whole.modules())
+        is_sharded = any(hasattr(module, "_get_fsdp_state") for module in whole.modules())
         self._storage = ShardStorage(list(parameter_groups(whole))) if is_sharded else Storage()
 
     def tensors(self, x: Buckets) -> list[Tensor]:
-        """Return the weights that follow from these parameters."""
+        """Return the model's weights that correspond to the averaged parameters ``x``."""
         return x.tensors
 
     def convert(self, x: Buckets, rows: list[Tensor]) -> list[Tensor]:
-        """Return the values that ``tensors`` would have, if the parameters had these rows."""
+        """Return the values that the weights would have if the parameters ``x`` held ``rows``."""
         return rows
 
     def writable(self) -> AbstractContextManager[None]:
@@ -58,5 +58,5 @@ def unnoticed_by_autograd(models: Sequence[nn.Module]) -> AbstractContextManager
     Autograd would refuse that pass if it saw that BatchNorm's statistics have changed, although it
     does not use them.
     """
-    buffers = (each for model in models for each in model.buffers())
+    buffers = (buffer for model in models for buffer in model.buffers())
     return _unsafe_preserve_version_counter(tuple(b for b in buffers if not b.is_inference()))

@@ -1,6 +1,7 @@
 """Names the lines at which the ranks of an unedited script wait for each other.
 
-Only local steps need it, because only there do ranks have different gradients to branch on.
-``thread.py`` notices a standstill. ``collectives.py`` and ``recorder.py`` tell which of its
-collective calls a script has begun and waits for, and ``deadlocks.py`` draws the conclusion.
+Only local steps need this watchdog, because only there do the ranks have different gradients, on
+which a script may branch. ``thread.py`` notices a standstill. ``collectives.py`` and
+``recorder.py`` tell which collective calls a rank has begun and which it waits for, and
+``deadlocks.py`` decides whether that is a deadlock.
 """

@@ -22,7 +22,11 @@ class Calls(NamedTuple):
 
 
 class ScriptCollectives:
-    """torch counts the calls on a process group itself; those of Horovod are reported here."""
+    """Counts the script's collective calls on each group of ranks.
+
+    For a process group, torch keeps the count itself. Horovod's calls are reported through
+    :meth:`in_horovod`.
+    """
 
     def __init__(self) -> None:
         self.of_horovod = Counter[tuple[int, ...]]()
@@ -33,8 +37,8 @@ class ScriptCollectives:
     def in_horovod(self, ranks: Sequence[int], is_blocking: bool) -> Iterator[None]:
         """Surround a call of Horovod over these ranks.
 
-        Horovod matches calls by their names, in any order. But a rank that has begun fewer calls
-        than this one has blocked in cannot have begun all of those.
+        Horovod matches calls by their names, in any order. Counts still prove a wait: if this rank
+        has made N blocking calls, a rank that has begun fewer than N calls cannot have begun all N.
         """
         if self._is_in_horovod:  # one of its functions calls another
             yield

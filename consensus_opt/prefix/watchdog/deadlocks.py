@@ -15,10 +15,11 @@ class Standstill(NamedTuple):
     """What a rank that makes no progress tells the others.
 
     Attributes:
-        place: The line of the script.
-        awaited: What its training thread and its rounds in the background wait for. It is empty
-            unless that is known of all of them.
-        begun: By group and kind, a number that no operation which it has begun exceeds.
+        place: The line of the script at which the rank stands.
+        awaited: The operations that its training thread and its background rounds wait for. It is
+            empty unless the operation of each of those threads is known.
+        begun: By group and kind, an upper bound on the numbers of the operations that the rank has
+            begun.
     """
 
     place: str
@@ -28,7 +29,7 @@ class Standstill(NamedTuple):
 
 def find_deadlock(standstills: Mapping[int, Standstill]) -> dict[int, Standstill]:
     """Return those of these ranks that can never go on."""
-    stuck = {rank: each for rank, each in standstills.items() if each.awaited}
+    stuck = {rank: standstill for rank, standstill in standstills.items() if standstill.awaited}
     while free := [rank for rank in stuck if _may_go_on(rank, stuck)]:
         for rank in free:
             del stuck[rank]
@@ -51,8 +52,8 @@ def _stays_away(peer: Standstill, operation: Operation) -> bool:
     if peer.begun[operation.group].get(operation.kind, 0) < operation.number:
         return True
     return any(
-        _position(each) == _position(operation) and each.name != operation.name
-        for each in peer.awaited
+        _position(other) == _position(operation) and other.name != operation.name
+        for other in peer.awaited
     )
 
 

@@ -27,25 +27,29 @@ from consensus_opt.prefix.watchdog.collectives import (
 _NEEDS_ALL = re.compile("barrier|(all_reduce|all_gather|reduce_scatter).*")
 _MAY_NEED_SOME = re.compile("broadcast|reduce|gather|scatter|all_to_all.*")
 _OWN_RECORDERS = {"gloo": "_dump_fr_trace_json", "nccl": "_dump_nccl_trace_json"}
-"""The functions that read the backends that record themselves; "nccl" is the earlier one of NCCL.
+"""For each backend that records its own calls, the function that dumps the record.
+
+The name "nccl" stands for torch's earlier backend for NCCL.
 
 A hook of torch records every other backend under its name, such as "nccl2" for today's NCCL.
 """
 
 
 def begun(calls: ScriptCollectives) -> dict[str, dict[str, int]]:
-    """Return by group and kind a number that no collective which this rank has begun exceeds.
+    """Return, by group and kind, an upper bound on the collectives that this rank has begun.
 
-    It is exact, unless the flight recorder has dropped the group's last collective since.
+    The bound is exact, unless the flight recorder has dropped the group's last collective.
     """
-    bounds = {each: _bound(each) for each in _backends(groups()).difference(_OWN_RECORDERS)}
+    bounds = {
+        backend: _bound(backend) for backend in _backends(groups()).difference(_OWN_RECORDERS)
+    }
     found = {}
     for group in groups():
-        of_hook = {each: bounds[each] for each in _backends([group]) & bounds.keys()}
+        of_hook = {backend: bounds[backend] for backend in _backends([group]) & bounds.keys()}
         found[group.group_name] = sequence_numbers(group) | of_hook
-    for each in _recorded():
-        if each.kind in found.get(each.group, ()):
-            found[each.group][each.kind] = each.number
+    for operation in _recorded():
+        if operation.kind in found.get(operation.group, ()):
+            found[operation.group][operation.kind] = operation.number
     found = {name: numbers for name, numbers in found.items() if numbers}
     of_horovod = list(calls.of_horovod.items())
     return {**found, HOROVOD: {str(ranks): count for ranks, count in of_horovod}}
@@ -54,7 +58,7 @@ def begun(calls: ScriptCollectives) -> dict[str, dict[str, int]]:
 def awaited(frame: FrameType | None) -> Operation | None:
     """Return torch's collective in which a thread blocks, given its innermost frame.
 
-    That is not known of a wait for a handle or for a GPU, and of ``send`` and ``recv``.
+    Return None if that is unknown, as in a wait for a handle or a GPU, or in ``send`` and ``recv``.
     """
     if frame is None or frame.f_globals is not vars(dist.distributed_c10d):
         return None
@@ -65,7 +69,7 @@ def awaited(frame: FrameType | None) -> Operation | None:
         return None
     group: Any = frame.f_locals["group"] or dist.group.WORLD
     ranks = groups().get(group)
-    recorded = [each for each in _recorded() if each.group == group.group_name]
+    recorded = [operation for operation in _recorded() if operation.group == group.group_name]
     if ranks is None or not recorded:
         return None
     name = "" if process_groups.is_own(group) else recorded[-1].name
@@ -74,19 +78,21 @@ def awaited(frame: FrameType | None) -> Operation | None:
 
 def _recorded() -> list[Operation]:
     """Return the latest collectives in their order, without their ranks."""
-    entries = [each for backend in _backends(groups()) for each in _entries(backend)]
+    entries = [entry for backend in _backends(groups()) for entry in _entries(backend)]
     found = []
-    for each in sorted(entries, key=lambda each: each["time_created_ns"]):
-        if not each["is_p2p"]:
-            group, _ = each["process_group"]
-            backend, _, name = each["profiling_name"].partition(":")
-            found.append(Operation(group, backend, each["collective_seq_id"], (), name=name))
+    for entry in sorted(entries, key=lambda entry: entry["time_created_ns"]):
+        if not entry["is_p2p"]:
+            group, _ = entry["process_group"]
+            backend, _, name = entry["profiling_name"].partition(":")
+            found.append(Operation(group, backend, entry["collective_seq_id"], (), name=name))
     return found
 
 
 def _backends(of_groups: Iterable[Any]) -> set[str]:
     """Return the names of these groups' backends."""
-    return {group._get_backend(each).name() for group in of_groups for each in group._device_types}
+    return {
+        group._get_backend(device).name() for group in of_groups for device in group._device_types
+    }
 
 
 def _bound(backend: str) -> int:
@@ -95,7 +101,7 @@ def _bound(backend: str) -> int:
     The group's sequence number does not tell, because the hook counts by itself.
     """
     entries = _entries(backend)
-    has_dropped = any(each["record_id"] > 0 for each in entries[:1])
+    has_dropped = any(entry["record_id"] > 0 for entry in entries[:1])
     return sys.maxsize if has_dropped else 0
 
 

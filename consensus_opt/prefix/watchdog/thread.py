@@ -33,9 +33,9 @@ from consensus_opt.transports import pipeline
 
 POLL_SECONDS = 2.0
 _STILL_POLLS = 6
-"""After so many looks without progress, a rank tells the others."""
+"""After this many polls without progress, a rank tells the others."""
 _REPORT_POLLS = 20
-"""After so many, rank 0 reports a job that stands still."""
+"""After this many polls without progress, rank 0 reports a job that stands still."""
 _TORCH = str(Path(torch.__file__).parent)
 _PACKAGE = str(Path(__file__).parents[2])
 _LIBRARIES = re.compile(f"^{re.escape(sysconfig.get_path('stdlib'))}|/(site|dist)-packages/")
@@ -46,16 +46,17 @@ _ADVICE = (
 
 
 class Watchdog:
-    """Watches the thread that creates it, for as long as it lives.
+    """Watches the thread that creates it, for as long as the watchdog lives.
 
-    The job's ranks meet in the store. Without one, nothing is watched.
+    The ranks tell each other where they stand through ``store``. If that is None, nothing is
+    watched.
     """
 
     def __init__(self, collectives: ScriptCollectives, store: Any, rank: int, size: int) -> None:
         self._collectives = collectives
         self._store = store
         self._rank = rank
-        self._keys = [f"waits/{each}" for each in range(size)]
+        self._keys = [f"waits/{peer}" for peer in range(size)]
         self._training_thread = threading.get_ident()
         self._progress: object = None
         self._still_polls = 0
@@ -74,7 +75,7 @@ class Watchdog:
         stuck = find_deadlock(standstills)
         if self._rank in stuck:
             _end_process(f"{_describe(stuck)}. {_ADVICE}")
-        are_apart = len({each.place for each in standstills.values()}) > 1
+        are_apart = len({standstill.place for standstill in standstills.values()}) > 1
         if are_apart and len(standstills) == len(self._keys) and self._still_polls >= _REPORT_POLLS:
             say_on_rank_0(
                 f"All ranks stand still: {_describe(standstills)}. The job goes on, because a rank "
@@ -99,7 +100,10 @@ class Watchdog:
         return place, self._collectives.counts(), _begun_by_transports()
 
     def _awaited(self) -> list[Operation]:
-        """Return what the training thread and the rounds wait for; nothing if one may be busy."""
+        """Return the operations that the training thread and the background rounds wait for.
+
+        The list is empty if any of these threads may be busy.
+        """
         frames = sys._current_frames()
         training = frames.pop(self._training_thread, None)
         rounds = [thread for thread, frame in frames.items() if _is_in_round(frame)]
@@ -113,7 +117,10 @@ class Watchdog:
         return known if known == found else []
 
     def _exchange(self, own: Standstill | None) -> dict[int, Standstill]:
-        """Keep this rank's entry in the store current. In a standstill, return those of all."""
+        """Update this rank's entry in the store.
+
+        If this rank stands still, return the entries of all ranks that do.
+        """
         text = "" if own is None else json.dumps(own)
         if text != self._said:
             self._store.set(self._keys[self._rank], text)
@@ -130,8 +137,8 @@ def _parse(text: bytes) -> Standstill:
 
 
 def _begun_by_transports() -> dict[str, dict[str, int]]:
-    ledgers = (each() for each in LEDGERS.valuerefs())  # a copy, since training may add one
-    return {each.group: dict(each.begun) for each in ledgers if each is not None}
+    ledgers = (weak() for weak in LEDGERS.valuerefs())  # a copy, since training may add one
+    return {ledger.group: dict(ledger.begun) for ledger in ledgers if ledger is not None}
 
 
 def _stack(frame: FrameType | None) -> list[FrameType]:
@@ -155,16 +162,16 @@ def _place(frame: FrameType | None) -> str:
 
 
 def _describe(standstills: Mapping[int, Standstill]) -> str:
-    """Name one rank for each place."""
+    """Say where the ranks stand, naming the first rank at each line."""
     first_ranks: dict[str, int] = {}
-    for rank, each in standstills.items():
-        if not each.awaited:
+    for rank, standstill in standstills.items():
+        if not standstill.awaited:
             activity = "is"
-        elif each.awaited[0].name:
-            activity = f"waits in {each.awaited[0].name},"
+        elif standstill.awaited[0].name:
+            activity = f"waits in {standstill.awaited[0].name},"
         else:
             activity = "waits for the other workers,"
-        first_ranks.setdefault(f"{activity} at {each.place}", rank)
+        first_ranks.setdefault(f"{activity} at {standstill.place}", rank)
     return ", and ".join(f"rank {rank} {text}" for text, rank in first_ranks.items())
 
 
