@@ -1,6 +1,7 @@
 """Hugging Face Accelerate: an ``Accelerator`` whose ``prepare`` applies a consensus method.
 
-It switches on the code of ``consensus-opt run``. Under DeepSpeed, it passes the method in a block.
+It switches on the code of ``consensus-opt run``. Under DeepSpeed, it passes the method in the
+block, which is the ``"consensus"`` entry of DeepSpeed's configuration.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -152,13 +153,16 @@ class Accelerator(accelerate.Accelerator):
         for prepared in self._optimizers:
             optimizer = self._job_under_ddp.adopt(prepared.optimizer)
             prepared.__class__ = _Prepared
-            for each in self._schedulers:
-                scheduled = getattr(each.scheduler, "optimizer", None)
+            for scheduler in self._schedulers:
+                scheduled = getattr(scheduler.scheduler, "optimizer", None)
                 if getattr(scheduled, "param_groups", None) is optimizer.param_groups:
-                    self._expect_steps(optimizer, each)
+                    self._expect_steps(optimizer, scheduler)
 
     def _expect_steps(self, optimizer: ConsensusOptimizer, prepared: Any) -> None:
-        """Convert a schedule's length to optimizer steps: Accelerate steps it once per process."""
+        """Tell an optimizer the length of a prepared schedule, converted to optimizer steps.
+
+        Accelerate may advance a schedule once for each process in every step.
+        """
         if type(prepared) is AcceleratedScheduler and (n := scheduled_steps(prepared.scheduler)):
             per_process = prepared.step_with_optimizer and not prepared.split_batches
             optimizer.expect_steps(ceil(n / self.num_processes) if per_process else n)
@@ -173,7 +177,8 @@ class Accelerator(accelerate.Accelerator):
         is_disabled = block.is_disabled(config)
         config[BLOCK] = {"enabled": False} if is_disabled else self._block(original)
         try:
-            # The prefix leaves the engine to this object's job, and only says if it has no method.
+            # This object's job follows the engine, so the prefix is bypassed. It gets the call only
+            # if the block is disabled, to say that there is no method.
             with patched(block, handler=block.handler if is_disabled else start_with_block):
                 prepared = super()._prepare_deepspeed(*args)
         finally:
@@ -185,8 +190,8 @@ class Accelerator(accelerate.Accelerator):
             optimizer.__class__ = _PreparedEngine
             optimizer._engine = self._models[-1]
             self.consensus_job.adopt_engine(optimizer._engine)
-            for each in prepared:
-                self._expect_steps(optimizer.consensus, each)
+            for item in prepared:
+                self._expect_steps(optimizer.consensus, item)
         return prepared
 
     def _block(self, original: Any) -> Mapping[str, Any]:
@@ -204,7 +209,9 @@ class Accelerator(accelerate.Accelerator):
     @property
     def consensus_optimizers(self) -> list[ConsensusOptimizer]:
         """The ConsensusOptimizer behind each prepared optimizer."""
-        return [each.consensus for each in self._optimizers if isinstance(each, _Prepared)]
+        return [
+            prepared.consensus for prepared in self._optimizers if isinstance(prepared, _Prepared)
+        ]
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
@@ -220,9 +227,9 @@ class Accelerator(accelerate.Accelerator):
     def save_state(self, *args: Any, **kwargs: Any) -> Any:
         """Save as Accelerate does. Under gossip and after ``eval()`` that is collective."""
         needing_mean = [
-            each
-            for each in self.consensus_optimizers
-            if each.method.topology is not None or each.mean_model.in_place is not None
+            optimizer
+            for optimizer in self.consensus_optimizers
+            if optimizer.method.topology is not None or optimizer.mean_model.in_place is not None
         ]
         with self._local_models("save_state()"):
             if self._job_under_ddp is not None:
@@ -238,7 +245,9 @@ class Accelerator(accelerate.Accelerator):
     @contextmanager
     def _local_models(self, call: str) -> Iterator[None]:
         """Undo ``optimizer.eval()`` inside the block: scripts save and load after evaluating."""
-        evaluated = [(each, each.mean_model.in_place) for each in self.consensus_optimizers]
+        evaluated = [
+            (optimizer, optimizer.mean_model.in_place) for optimizer in self.consensus_optimizers
+        ]
         for optimizer, buffers in reversed(evaluated):
             if buffers is not None:
                 optimizer.train()
@@ -291,7 +300,7 @@ class _Prepared(AcceleratedOptimizer):
 
 
 class _PreparedEngine(DeepSpeedOptimizerWrapper, _Prepared):
-    """The same for the optimizer of a DeepSpeed engine, which steps in ``backward``."""
+    """A ``_Prepared`` for the optimizer of a DeepSpeed engine, which steps in ``backward``."""
 
     @property
     def consensus(self) -> ConsensusOptimizer:

@@ -1,7 +1,7 @@
 """Hugging Face Trainer with a consensus method.
 
-Its ``Accelerator`` switches on the code of ``consensus-opt run``. A plain Trainer whose DeepSpeed
-configuration has the block becomes this one (``autopatch/``).
+Its ``Accelerator`` switches on the code of ``consensus-opt run``. If the DeepSpeed configuration of
+a plain Trainer has a ``"consensus"`` block, ``autopatch/`` turns it into a ``ConsensusTrainer``.
 """
 
 from collections.abc import Mapping
@@ -72,23 +72,30 @@ class ConsensusTrainer(Trainer):
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate or predict with the exact mean, or with a schedule-free optimizer's weights."""
         needing_mean = [
-            each
-            for each in self.accelerator.consensus_optimizers
-            if not each.workers.own.are_identical or each.mean_model.has_modes
+            optimizer
+            for optimizer in self.accelerator.consensus_optimizers
+            if not optimizer.workers.own.are_identical or optimizer.mean_model.has_modes
         ]
         # Trainer calls optimizer.eval(), which would average the buffers of identical workers too.
         with averaged(needing_mean), patched(self.optimizer, eval=lambda: None):
             return super().evaluation_loop(*args, **kwargs)
 
     def _load_best_model(self) -> None:
-        """Load the best mean. DeepSpeed loads each worker, and the loop's end averages them."""
+        """Load the best checkpoint's mean model.
+
+        Under DeepSpeed each worker loads its own weights instead, and the end of the loop averages
+        them.
+        """
         super()._load_best_model()
         if not self._is_sharded:
             load_renamed(self, str(self.state.best_model_checkpoint))
 
 
 def _require_overridden() -> None:
-    """An override that Trainer no longer calls would lose the workers' state without a word."""
+    """Raise if transformers lacks a name that we override or use.
+
+    An override that Trainer no longer calls would silently lose the workers' state.
+    """
     require("transformers", Trainer, "_save_optimizer_and_scheduler _load_optimizer_and_scheduler")
     require("transformers", Trainer, "create_accelerator_and_postprocess _wrap_model")
     require("transformers", Trainer, "evaluation_loop _load_best_model")

@@ -59,10 +59,10 @@ class ConsensusStrategy(DDPStrategy):
     def setup_optimizers(self, trainer: Any) -> None:
         """Give the optimizers their method, and check that either all ranks resume or none."""
         super().setup_optimizers(trainer)
-        self._adopted = [self.consensus_job.adopt(each) for each in self.optimizers]
+        self._adopted = [self.consensus_job.adopt(optimizer) for optimizer in self.optimizers]
         self.optimizers = list(map(_Optimizer, self.optimizers, self._adopted, strict=True))
-        for each in self._adopted:
-            each.workers.handshake(Call.LOAD if trainer.ckpt_path else Call.START)
+        for adopted in self._adopted:
+            adopted.workers.handshake(Call.LOAD if trainer.ckpt_path else Call.START)
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
@@ -74,7 +74,7 @@ class ConsensusStrategy(DDPStrategy):
 
 
 class _ShardedStrategy(ModelParallelStrategy):
-    """What ``ConsensusStrategy`` is under FSDP2."""
+    """The strategy that ``ConsensusStrategy(...)`` returns for FSDP2."""
 
     def __init__(
         self, method: MethodLike, consensus: Mapping[str, Any] | None = None, **kwargs: Any
@@ -96,7 +96,7 @@ def _with_node_size(consensus: Mapping[str, Any], devices: int) -> Mapping[str, 
 
 
 class _Optimizer(ObjectProxy):  # type: ignore[type-arg]
-    """The module's optimizer, with the public attributes that only its ConsensusOptimizer has."""
+    """A proxy of the module's optimizer, with the public attributes of its ConsensusOptimizer."""
 
     def __init__(self, optimizer: Any, consensus: ConsensusOptimizer) -> None:
         super().__init__(optimizer)

@@ -1,7 +1,7 @@
 """Finds and reads the ``"consensus"`` block of a DeepSpeed configuration.
 
-The block describes a method (:mod:`consensus_opt.methods.description`), with the options of
-ConsensusOptimizer as further keys.
+The block is the entry with that key at the configuration's top level. It describes a method
+(:mod:`consensus_opt.methods.description`), with the options of ConsensusOptimizer as further keys.
 """
 
 import base64
@@ -39,12 +39,15 @@ OPTIONS: dict[str, Any] = {
     "broadcast": bool,
     "telemetry": Any | None,
 }
-"""The keys beside the arguments of the recipe, with their types."""
+"""The keys that a block may have beside the method's own arguments, with their types."""
 _STRING_OR_NON_FINITE = re.compile(
     r'"(?:\\.|[^"\\\n])*"|(?<=[:,\[])\s*(NaN|-?Infinity)(?=\s*[,\]}])'
 )
 handler: Callable[[dict[str, Any], Callable[[], Any]], Any] | None = None
-"""Under ``consensus-opt run``, it takes the arguments of ``initialize`` and the plain call."""
+"""The function that handles calls of ``deepspeed.initialize`` under ``consensus-opt run``.
+
+It gets the call's arguments by name, and a function that makes the unchanged call.
+"""
 
 
 def read_config(arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -88,7 +91,10 @@ def _parse(given: str) -> Any:
 
 
 def _quote_non_finite(text: str) -> str:
-    """Quote the ``NaN`` and ``Infinity`` of ``json.dump``; Hjson reads on to the line's end."""
+    """Put quotes around the ``NaN`` and ``Infinity`` that ``json.dump`` writes.
+
+    Hjson would read such a word, and the rest of its line, as one string.
+    """
     return _STRING_OR_NON_FINITE.sub(lambda match: f'"{match[1]}"' if match[1] else match[0], text)
 
 
@@ -103,7 +109,7 @@ def is_disabled(config: Mapping[str, Any]) -> bool:
     block = config.get(BLOCK)
     keys = block if isinstance(block, Mapping) else {"enabled": block}
     switches = [value for key, value in keys.items() if snake_case(key) == "enabled"]
-    return any(isinstance(each, str | int) and snake_case(each) in OFF for each in switches)
+    return any(isinstance(value, str | int) and snake_case(value) in OFF for value in switches)
 
 
 def settings(block: Any) -> Settings:
@@ -113,9 +119,9 @@ def settings(block: Any) -> Settings:
 
 
 def similar_keys(config: Any, path: str = "") -> list[str]:
-    """Return the dotted paths of all that looks like the block, at any depth.
+    """Return the dotted path of every key that looks like a misplaced block, at any depth.
 
-    That is a key that resembles "consensus", or a ``"method"`` that names a recipe.
+    Such a key resembles "consensus", or is a ``"method"`` whose value names one of our methods.
     """
     entries = enumerate(config) if isinstance(config, list) else ()
     found = []
@@ -166,7 +172,7 @@ def consensus(config: Mapping[str, Any], workers: int | None = None) -> tuple[Me
 
 
 def _check(workers: int | None, method: Method, options: Settings) -> None:
-    """Raise for what the annotations let pass, and DeepSpeed or the wrapper would not."""
+    """Raise for values of the right type that DeepSpeed or ConsensusOptimizer would refuse."""
     for key in ("replica_size", "total_steps", "timeout"):
         if (value := options.get(key)) not in (None, "node"):
             seconds(value) if key == "timeout" else integer(value, key)

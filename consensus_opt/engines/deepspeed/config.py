@@ -22,8 +22,11 @@ from consensus_opt.optimizer import ConsensusOptimizer
 from consensus_opt.optimizer.split_models import how_split
 
 LOCAL_SIZES = ("LOCAL_WORLD_SIZE", "LOCAL_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE")
-"""The variables that set the default replica size. Reading those of more launchers would change
-the size of running trainings, whose ZeRO checkpoints depend on it; ``"node"`` reads them all."""
+"""The variables from which the default replica size is read.
+
+Reading the variables of more launchers would change the size of running trainings, whose ZeRO
+checkpoints depend on it. A replica size of ``"node"`` reads those of all launchers.
+"""
 
 ELEMENTWISE = ("SGD", "Adam", "AdamW", "NAdam", "RAdam", "RMSprop", "Adagrad", "Adadelta")
 """Optimizers of torch that update ZeRO's flat shards as they would the original tensors."""
@@ -139,7 +142,7 @@ def replica_size(config: Mapping[str, Any], given: Any, world: int, experts: int
 
 def expert_sizes(model: nn.Module) -> list[int]:
     """Return each ``ep_size`` that the MoE layers of a model have."""
-    layers: list[Any] = [each for each in model.modules() if hasattr(each, "deepspeed_moe")]
+    layers: list[Any] = [module for module in model.modules() if hasattr(module, "deepspeed_moe")]
     return sorted({layer.ep_size for layer in layers})
 
 
@@ -195,8 +198,8 @@ def check_optimizer(optimizer: Any, lr_scheduler: Any, config: Mapping[str, Any]
 def check_quantized(config: Mapping[str, Any], model: nn.Module, method: Method) -> None:
     """Raise ``ValueError`` for offloading and MoE layers, which ``quantized_gradients()`` refuses.
 
-    Call it before :func:`engine_config`, whose errors recommend another kind of offloading.
-    ``low_rank_gradients()`` and ``auto()`` take the kind that they recommend.
+    Call it before :func:`engine_config`, whose errors recommend offloading the optimizer alone.
+    ``low_rank_gradients()`` and ``auto()`` accept that kind of offloading.
     """
     zero = zero_settings(config)
     offloads = [key for key in _OFFLOADS if _is_used(zero, key)]
@@ -211,9 +214,14 @@ def check_quantized(config: Mapping[str, Any], model: nn.Module, method: Method)
 def check_exchange(
     config: Mapping[str, Any], model: nn.Module, name: str = "quantized_gradients"
 ) -> None:
-    """Raise ``ValueError`` for gradients that identical workers cannot send; name the method."""
+    """Raise ``ValueError`` for gradients that identical workers cannot exchange.
+
+    ``name`` is the name of the method, for the error message.
+    """
     stage = zero_stage(config)
-    tables = (each for each in model.modules() if isinstance(each, nn.Embedding | nn.EmbeddingBag))
+    tables = (
+        module for module in model.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag)
+    )
     has_muon = any(getattr(parameter, "use_muon", False) for parameter in model.parameters())
     is_bf16 = _is_on(config.get("bf16")) or _is_on(config.get("bfloat16"))
     if any(table.sparse for table in tables):

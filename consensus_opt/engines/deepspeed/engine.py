@@ -29,20 +29,20 @@ class Masters:
         shards: The transport to the ranks with the other shards of this worker, if it has any.
         applied: Whether the last step changed parameters.
         lr: Learning rate of the current or last update. It is read beforehand, because
-            ``engine.step()`` also advances the scheduler.
-        gradient_norm: Norm of that step's gradients before clipping, if the method needs it;
-            infinite after an overflow.
+            gradient_norm: Norm of that step's gradients before clipping, if the method needs it;
+                infinite after an overflow.
         optimizer_step: The step of the engine's optimizer, while a script calls it in place of
             ``engine.step()``.
         is_stale: Whether a round has changed the masters since the weights were rebuilt.
         around_update: Returns a context for the optimizer's update, without the scheduler's step.
-        written: What a script has written to the model, and not to the masters.
+        written: Finds what a script has written to the model's weights, bypassing the masters.
         wants_norm: Whether the method needs the gradient norm.
-        watches_clipping: Whether the next update has to give ``norm`` in any case.
+        watches_clipping: Whether the next update has to set ``norm``, even if the method does not
+            need it.
         norm: The gradient norm as the engine has it, which may be on a GPU.
     """
 
-    def __init__(self, engine: Any, shards: Any) -> None:
+    def __init__(self, engine: Any, shards: Transport | None) -> None:
         self.engine = engine
         self.shards = shards
         self.gradient_norm: float | None = None
@@ -102,11 +102,11 @@ class Masters:
         """Do nothing: the engine clears gradients itself, where their accumulation ends."""
 
     def state_dict(self) -> dict[str, Any]:
-        """Return nothing: the engine saves its optimizer itself."""
+        """Return an empty dict, because the engine saves its optimizer itself."""
         return {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load nothing."""
+        """Do nothing, because the engine loads its optimizer itself."""
 
     @torch.no_grad()
     def refresh(self) -> None:
@@ -171,7 +171,10 @@ class DeepSpeedEngine(ReducingEngine):
         return list(self.optimizer.engine.module.parameters())
 
     def is_private(self, tensor: Tensor) -> bool:
-        """Return False: each replica has all experts, and a round averages copies of each."""
+        """Return False, because no tensor belongs to one worker alone.
+
+        Each replica has all experts, so a round averages the copies of each expert too.
+        """
         return False
 
     def lr(self) -> float:
@@ -222,7 +225,10 @@ class DeepSpeedEngine(ReducingEngine):
             )
 
     def counters(self) -> list[Counters]:
-        """Return the loss scale and the schedule, which leaves out the steps that overflow."""
+        """Return the counters of the loss scale, the scheduler and the skipped steps.
+
+        They may differ between workers, because the scheduler leaves out the steps that overflow.
+        """
         engine = self.optimizer.engine
         scaler = getattr(engine.optimizer, "loss_scale_config", engine.optimizer)
         scaler = getattr(engine.optimizer, "loss_scaler", scaler)
@@ -236,7 +242,7 @@ class DeepSpeedEngine(ReducingEngine):
         self.optimizer.refresh()
 
     def refresh_before_step(self) -> None:
-        """Leave it to DeepSpeed's update, which rebuilds the weights unless it is skipped."""
+        """Mark the weights as stale: DeepSpeed's update rebuilds them, unless it is skipped."""
         self.optimizer.is_stale = True
 
     def spell(self, name: str, value: object) -> str:

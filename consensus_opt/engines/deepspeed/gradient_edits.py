@@ -1,12 +1,13 @@
 """Finds the gradients that a script has edited differently on the workers, after the exchange.
 
-Under plain ZeRO each value has one owner, so such a script still trains one model. Here it has an
-owner in each worker. DeepSpeed's setters write through ``.data``, which no version counter shows,
-and a single rank may call them. So the workers compare a checksum before every update.
+Under plain ZeRO each value of a gradient has one owner, so such a script still trains one model.
+Here each value has an owner in every worker, and the workers would drift apart. DeepSpeed's setters
+write through ``.data``, which no version counter shows, and a single rank may call them. So the
+workers compare a checksum before every update.
 
-Of a slice that differs, each worker then owns a part, as if ZeRO sharded it over all ranks. A mean
-would shrink the noise that a script has added. The parts travel in a blocking exchange, with their
-own residuals.
+If a slice differs, each worker becomes the owner of one part of it, as if ZeRO sharded it over all
+ranks. Taking the mean instead would shrink any noise that the script has added. The parts travel in
+a blocking exchange, with their own residuals.
 """
 
 from collections.abc import Mapping
@@ -44,8 +45,9 @@ class GradientEdits:
     ) -> set[str]:
         """Return the names of the slices that differ between the workers; collective.
 
-        It prepares them so that their mean has each value of its owner. The padding is cleared: it
-        is never exchanged, but counts in the norm for clipping.
+        Those slices are changed so that their mean over the workers has, in each part, the values
+        of the part's owner. The padding is cleared: it is never exchanged, but counts in the norm
+        for clipping.
         """
         if self._are_workers_identical(shard):
             return set()
@@ -80,6 +82,6 @@ class GradientEdits:
 def _checksum(gradients: list[Tensor]) -> Tensor:
     """Return a checksum of flat tensors of one dtype, which are read as 64-bit words for speed."""
     first = gradients[0]
-    missing_bytes = -sum(each.nbytes for each in gradients) % 8
+    missing_bytes = -sum(gradient.nbytes for gradient in gradients) % 8
     padding = first.new_zeros(missing_bytes // first.itemsize)
     return checksum(torch.cat([*gradients, padding]).view(torch.int64))

@@ -1,9 +1,10 @@
 """``quantized_gradients()`` under ZeRO: the exchange overlaps a step's last backward pass.
 
-A bucket starts when the node has reduced it, and the mean replaces the shard in place.
-To save memory few buckets are in flight, so a rank may wait inside the pass. All ranks follow one
-plan of whole parameters, also of those of which they hold nothing. Otherwise two ranks of different
-nodes could each wait for a rank that waits in a collective of its own node.
+A bucket starts when the node has reduced it, and the mean replaces the shard in place. To save
+memory only a few buckets are in flight, so a rank may wait inside the pass. All ranks follow one
+plan of buckets, which lists whole parameters, including those of which a rank holds nothing.
+Otherwise two ranks of different nodes could each wait for a rank that waits in a collective of its
+own node.
 
 ZeRO ends its reduction with an *epilogue*, which reduces the remaining gradients and collects this
 rank's shard in ``averaged_gradients``. The exchange is completed right after that epilogue.
@@ -104,7 +105,7 @@ class ZeROAverager(HookedAverager):
 
     def _warn_if_blocking(self) -> None:
         size = self._engine.zero_reduce_bucket_size()
-        total = sum(each.numel() for each in self._unsharded.values())
+        total = sum(parameter.numel() for parameter in self._unsharded.values())
         if dist.get_rank() == 0 and size > max(self._bucket_size, total / 4):
             LOG.warning(
                 "The backward pass cannot hide the exchange of gradients, because "
@@ -121,6 +122,7 @@ class ZeROAverager(HookedAverager):
     # ------------------------------------------------------------------ during the backward pass
 
     def _arrive(self, parameter: Any) -> None:
+        """Handle a parameter's new gradient; this runs in the parameter's hook."""
         self._mark(is_averaged=False)
         engine = self._engine
         if not self._may_overlap or engine.is_deepcompile_active() or engine.inside_no_sync_ctxt:
@@ -134,7 +136,7 @@ class ZeROAverager(HookedAverager):
             after_node(partial(self._advance, name))
 
     def _before_repeat(self, name: str) -> None:
-        """Keep a parameter's next gradient apart from one that ZeRO has already taken."""
+        """Keep a parameter's next gradient apart from an earlier one that ZeRO has taken."""
         parameter = self._parameters[name]
         if self._drives_reduction and name not in self._unreduced:
             self._repeated.add(name)
@@ -239,13 +241,13 @@ class ZeROAverager(HookedAverager):
         gradients = {key: slice_of(name) for key, name in names.items()}
         wholes = {key: self._unsharded[name] for key, name in names.items()}
         device = self._parameters[planned[0]].device  # offloaded gradients are on the host
-        on_device = {key: each.to(device) for key, each in gradients.items()}
+        on_device = {key: gradient.to(device) for key, gradient in gradients.items()}
         parameters = [] if tag else [self._parameters[name] for name in names.values()]
         bucket = start_bucket(self._exchange, on_device, wholes, parameters)
         self._in_flight.append(partial(bucket.finish, list(gradients.values())))
 
     def _finish_buckets(self, leave: int = 0) -> None:
-        """Replace the slices of the oldest buckets by their means, until so many are left."""
+        """Replace the slices of the oldest buckets by their means, until ``leave`` remain."""
         while len(self._in_flight) > leave:
             finish = self._in_flight.popleft()
             finish()
@@ -282,7 +284,8 @@ class ZeROAverager(HookedAverager):
         with self._on_stream():
             if self._is_averaged:
                 edited = self._edits.find(self._shard(), self._slices)
-                # The script may have rescaled them, so the pass's residuals would not fit.
+                # The script may have rescaled these slices, so the residuals of the backward pass
+                # would not fit.
                 self._average_again(edited, tag=" edited")
             else:
                 self._finish()

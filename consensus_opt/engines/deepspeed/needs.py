@@ -21,10 +21,14 @@ class Needs:
         """Raise ``ValueError`` for an engine that only the other family can serve."""
 
     def set_defaults(self, config: dict[str, Any], model: nn.Module, ranks: int) -> None:
-        """Complete the configuration of one of several workers, which has so many ranks."""
+        """Fill in defaults in the configuration of a worker of ``ranks`` ranks, among several."""
 
     def copies(self, workers: int) -> float:
-        """Return the fp32 copies of the model that it keeps; docs/results.md measures them."""
+        """Return the number of fp32 copies of the model that the method keeps.
+
+        docs/results.md measures them.
+
+        """
         method = self.method
         copies = len(method.keeps) + (method.outer is not None)
         if method.compress not in (None, "1bit", "low_rank"):
@@ -35,11 +39,13 @@ class Needs:
 
 
 class _OfIdenticalWorkers(Needs):
+    """The needs of the methods that exchange gradients between the workers."""
+
     def check(self, config: dict[str, Any], model: nn.Module) -> None:
         check_quantized(config, model, self.method)
 
     def set_defaults(self, config: dict[str, Any], model: nn.Module, ranks: int) -> None:
-        """Let ZeRO's buckets be as small as the exchange's, so that these start during the pass."""
+        """Make ZeRO's buckets as small as the exchange's, which can then start in the pass."""
         zero = zero_settings(config)
         is_unset = at(zero, "reduce_bucket_size") in (None, "auto")
         if is_unset and at(zero, "stage"):

@@ -1,7 +1,8 @@
 """``low_rank_gradients()`` with ZeRO's optimizer in main memory.
 
-ZeRO copies each reduced gradient to the host during the pass, and notes its norm and whether it has
-overflowed. The exchange follows the pass, on the weights' device, and then corrects those notes.
+ZeRO copies each reduced gradient to the host during the backward pass, and records its norm and
+whether it has overflowed. The exchange follows the pass, on the weights' device. It then corrects
+those records, so that they describe the mean.
 """
 
 from collections.abc import Iterator
@@ -61,14 +62,14 @@ class OffloadedAverager(ZeROAverager):
 
     @torch.no_grad()
     def _note_gradients(self, names: set[str]) -> None:
-        """Replace what ZeRO knows of this worker's own gradients by the same of their mean."""
+        """Replace the norms and overflow flags that ZeRO has recorded by those of the mean."""
         zero = self._zero
         for name in names:
             parameter = self._parameters[name]
             gradient = self._slice_in_shard(name)
             norm = torch.linalg.vector_norm(gradient, dtype=torch.float64)
             zero.norm_for_param_grads[zero.get_param_id(parameter)] = norm
-            if self._stage == 3:  # it looks for an overflow there, and accumulates there
+            if self._stage == 3:  # it accumulates in the partition, and looks there for an overflow
                 getattr(zero, PARTITIONS)[parameter.ds_id][: len(gradient)].copy_(gradient)
             elif not norm.isfinite():
                 zero.local_overflow = True

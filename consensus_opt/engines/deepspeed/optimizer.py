@@ -63,7 +63,7 @@ class EngineOptimizer(ConsensusOptimizer):
         self.register_step_pre_hook(self._before_step)
         masters.written.note_rebuilt()
 
-    def _before_step(self, *_: Any) -> None:
+    def _before_step(self, *_: object) -> None:
         if self.total_steps is None:
             _check_without_total_steps(self.method)
         while self.backward_losses and self._inner.steps_next:
@@ -78,7 +78,7 @@ class EngineOptimizer(ConsensusOptimizer):
         engine = self._inner.engine
         written = self._inner.written
         offloaded = getattr(engine.optimizer, "offloaded_states", ())
-        if any(each.name.endswith("_params") for each in offloaded):
+        if any(state.name.endswith("_params") for state in offloaded):
             raise RuntimeError(
                 "engine.offload_states() has offloaded the weights that the mean is made of; "
                 "call engine.reload_states() first"
@@ -97,7 +97,11 @@ class EngineOptimizer(ConsensusOptimizer):
 
 
 def _check_without_total_steps(method: Method) -> None:
-    """Raise in the first step and no earlier: a script or Trainer may set the length until then."""
+    """Raise if the method needs the length of training, which is not known.
+
+    This is checked in the first step and no earlier, because a script or Trainer may set the length
+    until then.
+    """
     try:
         method.control.validate(None)
     except ValueError:

@@ -1,8 +1,9 @@
 """Lets a script that saves its optimizer with ``torch.save`` resume the method's schedule.
 
-Every wrapper of DeepSpeed puts the state dict of the basic optimizer into its own. So that one
-carries the clock and the controller's state, as text in its first parameter group. The method's
-tensors differ from worker to worker, and only ``engine.save_checkpoint()`` keeps them.
+Each of DeepSpeed's optimizer wrappers puts the state dict of the basic (innermost) optimizer into
+its own. So the basic optimizer carries the clock and the controller's state, as text in its first
+parameter group. The method's tensors differ from worker to worker, and only
+``engine.save_checkpoint()`` keeps them.
 """
 
 import warnings
@@ -25,7 +26,8 @@ class OwnSaves:
     """Adds the method's state to an engine's basic optimizer, and follows a load of it.
 
     Attributes:
-        is_on: It is False in the engine's own checkpoints, which have files for that state.
+        is_on: Whether the state is added. It is False during the engine's own saves and loads,
+            which have separate files for that state.
     """
 
     def __init__(self, engine: Any, consensus: EngineOptimizer) -> None:

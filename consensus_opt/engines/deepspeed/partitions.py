@@ -29,7 +29,11 @@ def masters_of(engine: Any) -> Iterator[tuple[Tensor, list[Piece]]]:
 
 
 def _at_stage_3(zero: Any) -> Iterator[tuple[Tensor, list[Piece]]]:
-    """Each weight is padded and cut into equal pieces, which follow each other in a master."""
+    """Yield the flat masters of stage 3 with their pieces.
+
+    Each weight is padded and cut into one equal piece for each rank. A rank's pieces follow each
+    other in its master.
+    """
     rank = zero.dp_process_group.rank()
     for weights, master in zip(zero.fp16_groups, zero.fp32_partitioned_groups_flat, strict=True):
         pieces, start = [], 0
@@ -42,10 +46,13 @@ def _at_stage_3(zero: Any) -> Iterator[tuple[Tensor, list[Piece]]]:
 
 
 def _below_stage_3(zero: Any) -> Iterator[tuple[Tensor, list[Piece]]]:
-    """A master is a slice of all weights of its group; without ZeRO there are no such groups."""
+    """Yield the flat masters below stage 3 with their pieces; without ZeRO there are none.
+
+    Each master is this rank's slice of the concatenated weights of one group.
+    """
     groups: Any = getattr(zero, "bit16_groups", None) or getattr(zero, "bf16_groups", ())
     for weights, group in zip(groups, zero.param_groups, strict=False):
-        pieces = [_fragment(each) for each in weights if getattr(each, "_hp_mapping", None)]
+        pieces = [_fragment(weight) for weight in weights if getattr(weight, "_hp_mapping", None)]
         yield from ((master, pieces) for master in group["params"])
 
 
@@ -61,7 +68,7 @@ def with_masters(optimizer: Any) -> Iterator[tuple[Tensor, Tensor]]:
     for number, weights in enumerate(getattr(optimizer, "fp16_groups", ())):
         masters = optimizer.param_groups[number]["params"]
         if len(masters) < len(weights):
-            masters = torch.split(masters[0].detach(), [each.numel() for each in weights])
+            masters = torch.split(masters[0].detach(), [weight.numel() for weight in weights])
         yield from zip(weights, masters, strict=True)
 
 
@@ -71,7 +78,7 @@ def clear_padding(engine: Any) -> None:
     if engine.zero_optimization_stage() != 3:
         return
     for master, pieces in _at_stage_3(engine.optimizer):
-        ends = [*(each.start for each in pieces[1:]), len(master)]
+        ends = [*(piece.start for piece in pieces[1:]), len(master)]
         for piece, end in zip(pieces, ends, strict=False):
             master[piece.in_master.stop : end].zero_()
             piece.weight.ds_tensor.data.view(-1)[len(piece.held) :].zero_()
@@ -84,7 +91,7 @@ def mark_masters(engine: Any) -> None:
 
 
 def _whole_rows(pieces: list[Piece]) -> Iterator[Matrix]:
-    for weight, held, start in (each for each in pieces if each.held):
+    for weight, held, start in (piece for piece in pieces if piece.held):
         _, width = sides_of(getattr(weight, "ds_shape", weight.shape))
         rows = range(math.ceil(held.start / width), held.stop // width)
         if rows:
@@ -102,8 +109,8 @@ def stored_values(engine: Any) -> dict[Tensor, list[Tensor]]:
         return {weight: [weight, master] for weight, master in with_masters(engine.optimizer)}
     found: dict[Tensor, list[Tensor]] = {}
     for master, pieces in masters_of(engine):
-        for each in pieces:
-            weight = each.weight
-            own = weight.ds_tensor.detach()[: len(each.held)] if stage == 3 else weight
-            found[weight] = [own, master.detach()[each.in_master]]
+        for piece in pieces:
+            weight = piece.weight
+            own = weight.ds_tensor.detach()[: len(piece.held)] if stage == 3 else weight
+            found[weight] = [own, master.detach()[piece.in_master]]
     return found

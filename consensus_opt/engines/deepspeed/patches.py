@@ -6,7 +6,7 @@ wrong for batch sizes, sample counts and the sharding of the data.
 
 import functools
 from types import MethodType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 import torch
@@ -20,6 +20,9 @@ from consensus_opt.engines.deepspeed.optimizer import EngineOptimizer
 from consensus_opt.engines.deepspeed.replica import Replica
 from consensus_opt.patching import origin_of, patched, require, wrap
 from consensus_opt.worker.log.metrics import metrics_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 INSIDE_REPLICA = (
     "backward",
@@ -89,7 +92,7 @@ def count_steps(engine: Any, consensus: EngineOptimizer) -> None:
         with patched(masters, optimizer_step=engine.mpu.activated()(update)):
             return consensus.step(*args, **kwargs)
 
-    def release(destroy: Any) -> None:
+    def release(destroy: Callable[[], None]) -> None:
         optimizer.step = local_step
         route.within_worker()
         destroy()
@@ -100,9 +103,12 @@ def count_steps(engine: Any, consensus: EngineOptimizer) -> None:
 
 
 def report_losses(engine: Any, consensus: EngineOptimizer) -> None:
-    """Pass the loss of ``engine.backward`` to a method that weighs workers by it, or pushes."""
+    """Pass the loss of ``engine.backward`` to a method that needs it.
 
-    def reporting(backward: Any, loss: Tensor, *args: Any, **kwargs: Any) -> Any:
+    Such a method weighs the workers by their loss, or pushes them apart.
+    """
+
+    def reporting(backward: Callable[..., Any], loss: Tensor, *args: Any, **kwargs: Any) -> Any:
         is_wanted = consensus.method.weighs_by == "loss" or consensus.method.pushes
         if is_wanted and consensus.backward_losses is not None:
             consensus.backward_losses.append(loss.detach())
@@ -112,12 +118,15 @@ def report_losses(engine: Any, consensus: EngineOptimizer) -> None:
 
 
 def write_metrics(engine: Any, consensus: EngineOptimizer) -> None:
-    """Give our metrics to the engine's monitor after each round, over the samples as its own."""
+    """Write our metrics to the engine's monitor after each round.
+
+    Like the engine's own metrics, they are plotted against the number of samples.
+    """
     monitor = consensus.workers.monitor
 
     def write(_: object) -> None:
         metrics = metrics_of(monitor.log).items()
-        engine.monitor.write_events([(*each, engine.global_samples) for each in metrics])
+        engine.monitor.write_events([(*metric, engine.global_samples) for metric in metrics])
 
     if engine.monitor.enabled:
         monitor.sinks = [*monitor.sinks, write]
@@ -134,7 +143,10 @@ def scale_loss(engine: Any) -> None:
         return
 
     def scaled(
-        backward: Any, loss: Any, retain_graph: bool = False, scale_wrt_gas: bool = True
+        backward: Callable[..., Any],
+        loss: Any,
+        retain_graph: bool = False,
+        scale_wrt_gas: bool = True,
     ) -> Any:
         parts = engine.gradient_accumulation_steps() if scale_wrt_gas else 1
         scale = engine.optimizer.loss_scale / parts
@@ -148,8 +160,9 @@ def share_writes(engine: Any, consensus: EngineOptimizer) -> None:
     """Make ``zero.GatheredParameters(modifier_rank=r)`` reach all workers under ZeRO stage 3.
 
     DeepSpeed broadcasts rank r's values in its data-parallel group, which here is one worker.
-    Always broadcasting to all workers would overwrite their models where a block only reads, or
-    where each rank clips its own weights. So that happens only if no other worker has written.
+    Always broadcasting to all workers would overwrite their models where a ``with`` block only
+    reads, or where each rank clips its own weights. So the values go to all workers only if no
+    other worker has written.
     """
     if engine.zero_optimization_stage() == 3 and consensus.transport.size > 1:
         _BY_GROUP[id(engine.mpu.get_data_parallel_group())] = consensus
@@ -158,6 +171,7 @@ def share_writes(engine: Any, consensus: EngineOptimizer) -> None:
 
 @functools.cache
 def _wrap(kind: Any) -> None:
+    """Patch the class ``GatheredParameters``, so that leaving it calls :func:`_share`."""
     construct, enter, leave = kind.__init__, kind.__enter__, kind.__exit__
 
     def __init__(block: Any, params: Any, modifier_rank: Any = None, *more: Any, **kw: Any) -> None:
@@ -185,7 +199,11 @@ def _wrap(kind: Any) -> None:
 
 
 def _share(consensus: EngineOptimizer, params: list[Tensor], modifier: int, before: Tensor) -> None:
-    """Broadcast what only the worker of this global rank has written; collective over all ranks."""
+    """Broadcast the parameters that the global rank ``modifier`` has written; collective.
+
+    Nothing is sent if another worker has written too. ``before`` has the checksums from the start
+    of the block.
+    """
     written = (_checksums(params) != before).int()
     if consensus.workers.context.join is not None:  # ranks without data do not come here
         if written.any():
@@ -207,5 +225,9 @@ def _share(consensus: EngineOptimizer, params: list[Tensor], modifier: int, befo
 
 
 def _checksums(params: list[Tensor]) -> Tensor:
-    """The version shows a write of equal values, and the checksum one through ``.data``."""
+    """Return a number for each parameter that changes with every write.
+
+    The version counter shows a write of equal values, and the checksum shows a write through
+    ``.data``.
+    """
     return torch.stack([checksum(p.detach()) + p._version for p in params])

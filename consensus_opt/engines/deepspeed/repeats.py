@@ -1,4 +1,4 @@
-"""Keeps the gradients apart that one parameter receives before and after ZeRO's reduction.
+"""Keeps apart the gradients that one parameter receives before and after ZeRO's reduction.
 
 Each reentrant activation checkpoint runs a backward pass of its own. A parameter that several of
 them share therefore gets several gradients, and no rank knows in advance which one is the last.
@@ -16,7 +16,11 @@ from consensus_opt.backends.gradients.autograd import after_node
 
 
 class RepeatedGradients:
-    """The parts of gradients that are missing from the shard of ZeRO's optimizer ``zero``."""
+    """Holds the parts of gradients that are missing from the shard of ZeRO's optimizer ``zero``.
+
+    At stage 1, a gradient that arrives after the reduction is *diverted* to a separate tensor. At
+    stage 3, the reduced gradient is *set aside* before the next one arrives.
+    """
 
     def __init__(self, zero: Any) -> None:
         self._zero = zero
@@ -26,7 +30,10 @@ class RepeatedGradients:
         self.aside: dict[Tensor, Tensor] = {}  # by partition
 
     def watch(self, parameter: Tensor, callback: Callable[[], None]) -> None:
-        """Call back before each further gradient is accumulated; call it in a parameter's hook."""
+        """Call ``callback`` before each further gradient of this parameter is accumulated.
+
+        This method has to be called from within a hook of the parameter.
+        """
         accumulator: Any = torch._C._current_autograd_node()
         if accumulator is not None and parameter not in self._accumulators:
             self._accumulators[parameter] = accumulator
@@ -55,7 +62,10 @@ class RepeatedGradients:
 
     @torch.no_grad()
     def reduce_diverted(self, parameter: Tensor) -> Tensor:
-        """Reduce what the node's ranks have diverted, and return it flat; collective there."""
+        """Reduce the gradients that the node's ranks have diverted; collective in the node.
+
+        Return the result as a flat tensor.
+        """
         late = self._late.pop(parameter, None)
         if late is None:
             late = torch.zeros_like(parameter)

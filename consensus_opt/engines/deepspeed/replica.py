@@ -28,9 +28,10 @@ _EXPERT_GROUPS = [
 class Replica:
     """The ``mpu`` of one worker: its data-parallel group is the ranks that hold its replica.
 
-    ZeRO shards the replica among them. DeepSpeed keeps the ``mpu`` in a global variable, which
-    other engines read too, so it is set only while methods of this engine run. Constructing a
-    ``Replica`` is a collective call.
+    An ``mpu`` is the object through which DeepSpeed asks for its process groups. ZeRO shards the
+    replica among those ranks. DeepSpeed keeps the ``mpu`` in a global variable, which other engines
+    read too, so it is set only while methods of this engine run. Constructing a ``Replica`` is a
+    collective call.
 
     Args:
         size: Number of consecutive ranks in a replica.
@@ -57,14 +58,15 @@ class Replica:
         for group in {self._group, across, self._across, alone}:
             weakref.finalize(self, process_groups.release, group, os.getpid()).atexit = False
         for name, answer in answers.items():  # the methods that DeepSpeed calls on an mpu
-            setattr(self, f"get_{name}", functools.partial(lambda each: each, answer))
+            setattr(self, f"get_{name}", functools.partial(lambda value: value, answer))
 
     def transports(
         self, sharded: bool, timeout: float | None
     ) -> tuple[Transport, Transport | None]:
-        """Return the transport to the other workers and, if sharded, that between the shards.
+        """Return the transport to the other workers, and the one between this worker's shards.
 
-        Where the model is replicated on the ranks of a worker, each of them sends a part of it.
+        The second is None unless the model is ``sharded`` over several ranks. If the ranks of a
+        worker each hold the whole model, each of them sends a part of it.
         """
         across = TorchTransport(self._across, timeout)
         if self._group.size() == 1:
@@ -101,7 +103,7 @@ class Replica:
 
         Only one parameter is gathered at a time.
         """
-        sharded: list[Any] = [each for each in model.parameters() if hasattr(each, "ds_id")]
+        sharded: list[Any] = [p for p in model.parameters() if hasattr(p, "ds_id")]
         if not sharded:
             return
         require("deepspeed", zero.Init, "_zero_init_param")

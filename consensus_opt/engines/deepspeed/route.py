@@ -1,8 +1,9 @@
 """The gradient route of a DeepSpeed engine, which itself averages gradients inside a worker.
 
-Across workers, ZeRO's shard goes through the exchange after its reduction (``gradients.py``).
-Without ZeRO the exchange takes the place of the engine's all-reduce. Unlike other routes, this one
-communicates when it is set: DeepSpeed loads on all ranks together.
+The route decides whether gradients are also averaged across workers. If so, ZeRO's shard goes
+through the exchange after its reduction (``gradients.py``). Without ZeRO the exchange takes the
+place of the engine's all-reduce. Unlike other routes, this one communicates when it is set, which
+is safe because DeepSpeed loads on all ranks together.
 """
 
 from collections.abc import Iterable
@@ -28,7 +29,11 @@ from consensus_opt.transports import HierarchicalTransport, Transport
 
 
 class DeepSpeedRoute(Route):
-    """Adds an averager to an engine, and removes it; ``shards`` reaches this worker's ranks."""
+    """Adds an averager of gradients to an engine, and removes it again.
+
+    ``shards`` is the transport between the ranks of this worker, if the model is sharded over
+    several.
+    """
 
     def __init__(self, engine: Any, transport: Transport, shards: Transport | None) -> None:
         super().__init__(transport)
@@ -58,7 +63,7 @@ class DeepSpeedRoute(Route):
         self._check_gradients()
 
     def _check_gradients(self) -> None:
-        """Raise if the engine has gradients that cannot be quantized, or lacks a name."""
+        """Raise if the engine's gradients cannot be quantized, or it lacks an attribute we need."""
         engine = self._engine
         check_exchange(engine.config, engine.module)
         require("deepspeed", engine, "enable_backward_allreduce inside_no_sync_ctxt")
@@ -68,7 +73,7 @@ class DeepSpeedRoute(Route):
             require("deepspeed", engine, "buffered_allreduce_fallback")
 
     def before_optimizer_step(self) -> None:
-        """Complete ZeRO's shard, inside ``engine.step()``."""
+        """Finish averaging ZeRO's shard of the gradients; this runs inside ``engine.step()``."""
         if isinstance(self._averager, ZeROAverager):
             self._averager.before_update()
 
@@ -79,7 +84,7 @@ class DeepSpeedRoute(Route):
         if hasattr(zero, "grad_partitions_flat_buffer"):  # of stage 3
             return [*found, zero.grad_partitions_flat_buffer]
         shards = filter(None, getattr(zero, "averaged_gradients", {}).values())
-        found += [each for shard in shards for each in shard if each is not None]
+        found += [gradient for shard in shards for gradient in shard if gradient is not None]
         return [*found, *getattr(zero, "fp32_groups_gradients_flat", ())]
 
     def end_first_step(self) -> bool:
@@ -94,7 +99,7 @@ class _ModelAverager(HookedAverager):
         self._engine = engine
         self._undo.enter_context(patched(engine, buffered_allreduce_fallback=self.all_reduce))
 
-    def _arrive(self, parameter: Any) -> None:
+    def _arrive(self, parameter: Tensor) -> None:
         if is_last_pass(self._engine):
             # Wait for the script's own hooks, which may still change the gradient.
             after_node(partial(super()._arrive, parameter))
@@ -102,7 +107,7 @@ class _ModelAverager(HookedAverager):
     def _end_pass(self) -> None:
         """Do nothing: the engine calls ``all_reduce``, even if the pass reached no parameter."""
 
-    def all_reduce(self, *_: Any, **__: Any) -> None:
+    def all_reduce(self, *_: object, **__: object) -> None:
         """Complete the exchange. As in DeepSpeed's all-reduce, a missing gradient becomes zero."""
         for parameter in self._parameters.values():
             if parameter.requires_grad and parameter.grad is None:
@@ -111,5 +116,5 @@ class _ModelAverager(HookedAverager):
             self._make_plan()
         self._finish()
         if not self._engine.gradient_average:  # "gradient_allreduce_op" is "sum"
-            for each in self._gradients(self._parameters).values():
-                each.detach().mul_(self._exchange.ranks)
+            for gradient in self._gradients(self._parameters).values():
+                gradient.detach().mul_(self._exchange.ranks)

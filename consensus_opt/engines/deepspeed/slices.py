@@ -34,7 +34,9 @@ def find_slices(zero: Any, stage: int) -> Iterator[tuple[Any, Slice]]:
     """
     rank = zero.dp_process_group.rank()
     for group, gradients in zero.averaged_gradients.items():
-        positions = (i for i, each in enumerate(gradients) if not hasattr(each, "_zero_padding"))
+        positions = (
+            i for i, gradient in enumerate(gradients) if not hasattr(gradient, "_zero_padding")
+        )
         parameters = zero.fp16_groups[group] if stage == 3 else zero.params_in_partition[group]
         pairs = zip(positions, parameters, strict=False)
         for unpadded_position, (position, parameter) in enumerate(pairs):

@@ -1,4 +1,8 @@
-"""Where ZeRO keeps the weights that take a worker's offsets under ``low_rank_gradients()``."""
+"""Where ZeRO keeps the weights that take a worker's offsets under ``low_rank_gradients()``.
+
+An offset is what a worker subtracts from its weights for the time of a training pass. The
+interface is in ``gradient_sync/storage.py``.
+"""
 
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -12,7 +16,9 @@ from consensus_opt.gradient_sync.storage import Offset, Storage
 
 
 class WholeWeights(Storage):
-    """At stages 1 and 2 a rank has all weights, but the residuals of its own ``slices`` alone.
+    """The weights at stages 1 and 2, of which each rank has all.
+
+    A rank has residuals, and therefore offsets, only for its own ``slices``.
 
     Attributes:
         slices: This rank's part of each gradient, by the ``id`` of its parameter.
@@ -37,14 +43,16 @@ class WholeWeights(Storage):
             return []
         shared = []
         offsets = list(own())
-        for weights in (each.data for each in self._zero.bit16_groups_flat):
+        for weights in (flat.data for flat in self._zero.bit16_groups_flat):
             size = len(weights) // group.size()
             before, after = group.rank() * size, (group.rank() + 1) * size
             shard = weights.new_zeros(size)
-            for each in offsets:
-                start = (each.weights.data_ptr() - weights[before:].data_ptr()) // weights.itemsize
+            for offset in offsets:
+                start = (
+                    offset.weights.data_ptr() - weights[before:].data_ptr()
+                ) // weights.itemsize
                 if 0 <= start < size:
-                    shard[start : start + len(each.values)] = each.values
+                    shard[start : start + len(offset.values)] = offset.values
             gathered = torch.empty_like(weights)
             dist.all_gather_single(gathered, shard, group)
             shared.append(Offset(weights[:before], gathered[:before]))
@@ -53,9 +61,10 @@ class WholeWeights(Storage):
 
 
 class ShardedWeights(WholeWeights):
-    """At stage 3 a rank shifts its shards, which ZeRO then gathers with their offsets.
+    """The weights at stage 3, where a rank shifts its shards and ZeRO gathers them shifted.
 
-    A persistent parameter is not gathered in a pass, so it takes no offset. Those are small.
+    A persistent parameter is not gathered in a pass, so it takes no offset. Such parameters are
+    small.
     """
 
     def values(self, parameter: Any) -> Tensor | None:

@@ -1,8 +1,9 @@
 """Weights that a script changes in the model of a DeepSpeed engine, bypassing the master weights.
 
 Under DeepSpeed alone, the model computes with loaded or written weights until the next step, which
-continues from the master weights. Scripts evaluate an exponential moving average that way. The mean
-model is computed from the master weights, so these take the new values while it is in place.
+continues from the master weights. Scripts evaluate an exponential moving average that way. But the
+mean model is computed from the master weights. So the masters take the script's values for as long
+as the mean model is in place.
 """
 
 from collections.abc import Callable, Iterator
@@ -38,7 +39,7 @@ class LoadedWeights(Loads):
         """Whether weights were loaded since the last step."""
         return self._weights is not None
 
-    def note(self, *_: Any) -> None:
+    def note(self, *_: object) -> None:
         if self._weights is None:
             self._masters = checksums(self._engine.parameters())
         super().note()
@@ -75,16 +76,17 @@ class LoadedWeights(Loads):
             )
         self._before_step(optimizer)
 
-    def _before_step(self, optimizer: Any, *_: Any) -> None:
+    def _before_step(self, optimizer: Any, *_: object) -> None:
         if self._masters_follow and self._mean_model.in_place is None:
             self._copy_to_masters()
         super()._before_step(optimizer)
 
 
 class WrittenWeights:
-    """Finds direct writes, as through ``.data``: weights that are not the rounded masters.
+    """Finds weights that a script has written directly, as through ``.data``.
 
-    If the engine has a plain optimizer, there are no masters, and nothing is found.
+    Such a weight differs from its master, rounded to the weight's dtype. If the engine has a plain
+    optimizer, there are no masters, and nothing is found.
     """
 
     def __init__(self, optimizer: Any, masters: Callable[[], list[Tensor]]) -> None:
@@ -98,7 +100,10 @@ class WrittenWeights:
 
     @torch.inference_mode(False)
     def find(self, dtype: torch.dtype) -> Writes:
-        """Return the writes to weights of this dtype; none where the script wrote masters too."""
+        """Return the values that the script has written, compared in the precision of ``dtype``.
+
+        The list is empty if the script has changed the masters too.
+        """
         masters, found = [master.data for master in self._masters()], []
         if not masters or not all(
             map(torch.equal, self._sums, map(torch.sum, masters), strict=False)

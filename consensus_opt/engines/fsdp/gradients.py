@@ -1,7 +1,8 @@
 """The gradient route under FSDP2, which itself averages gradients inside a replica.
 
-Across workers, each rank averages its shard with its counterparts. FSDP runs a parameter's post-
-accumulate-grad hooks when it has reduced its gradient. Buckets start there, and not in
+The route decides whether gradients are also averaged across workers. If so, each rank averages its
+shard with the ranks that hold the same shard in the other replicas. FSDP runs a parameter's
+post-accumulate-grad hooks when it has reduced its gradient. Buckets start there, and not in
 ``set_all_reduce_hook``: FSDP reads the buffer as soon as that hook returns, so over gloo nothing
 would overlap.
 """
@@ -26,7 +27,11 @@ from consensus_opt.worker.engine import Engine
 
 
 class _OfModel:
-    """As under DDP, one exchange averages all gradients of a model, whichever its optimizers."""
+    """What the routes of all optimizers of one model share.
+
+    As under DDP, a single exchange averages all gradients of a model, however many optimizers it
+    has.
+    """
 
     def __init__(self) -> None:
         self.claims = Claims[tuple[Exchange, Transport]]()
@@ -112,8 +117,11 @@ class ShardAverager(HookedAverager):
                     "set_all_reduce_hook() before fsdp.consensus()"
                 )
 
-    def _arrive(self, parameter: Any) -> None:
-        """As under HSDP, ``set_requires_all_reduce(False)`` keeps a pass inside its replica."""
+    def _arrive(self, parameter: Tensor) -> None:
+        """Handle a new gradient, unless ``set_requires_all_reduce(False)`` is in force.
+
+        As under HSDP, that setting keeps a backward pass inside its replica.
+        """
         if not self._groups or any(group.all_reduce_grads for group in self._groups):
             super()._arrive(parameter)
 
@@ -122,7 +130,10 @@ class ShardAverager(HookedAverager):
 
 
 class ShardStorage(Storage):
-    """A rank shifts its shards of the weights, which FSDP then gathers with their offsets."""
+    """The weights of a model under FSDP2, for code that changes them between passes.
+
+    A rank writes to its own shards, which FSDP then gathers.
+    """
 
     def __init__(self, groups: Iterable[Any]) -> None:
         self._groups = groups
@@ -139,11 +150,14 @@ class ShardStorage(Storage):
 
 
 class Rescale:
-    """An all-reduce hook that makes the mean of the replicas a sum, if a divide factor is set.
+    """An all-reduce hook that turns the mean over the replicas into a sum, if that is needed.
 
-    HSDP divides the sum over all ranks by that factor, in place of their number. Only this hook
-    sees a pass's gradient before FSDP adds it to those that have been averaged already. Making
-    one sets it as the group's hook; it counts ``owner.replicas`` replicas while that lives.
+    It is needed if the script has set a divide factor: HSDP divides the sum over all ranks by that
+    factor, in place of the number of ranks. Only this hook sees a pass's gradient before FSDP adds
+    it to gradients that have been averaged already.
+
+    The constructor sets the new object as the group's hook. It multiplies by ``owner.replicas`` for
+    as long as ``owner`` lives.
     """
 
     def __init__(self, group: Any, owner: Any) -> None:
@@ -174,7 +188,7 @@ def parameter_groups(model: nn.Module) -> Iterator[Any]:
     """Yield FSDP's groups of parameters."""
     sharded = (module for module in model.modules() if isinstance(module, FSDPModule))
     states: dict[Any, None] = dict.fromkeys(module._get_fsdp_state() for module in sharded)
-    for state in states:  # modules that were sharded in one call share theirs
+    for state in states:  # modules that were sharded in one call share their state
         yield from state._fsdp_param_groups
 
 

@@ -92,7 +92,11 @@ def consensus(
 def transport_along(
     mesh: DeviceMesh, dimension: str | int, timeout: float | None = None
 ) -> TorchTransport:
-    """Connect the ranks of a mesh dimension, whose group has torch's default timeout if not set."""
+    """Return a transport between the ranks along one dimension of a mesh.
+
+    Without ``timeout``, it takes the timeout of that dimension's process group, unless that is
+    torch's default.
+    """
     group: Any = mesh.get_group(dimension)
     options = getattr(group._get_backend(torch.device(mesh.device_type)), "options", None)
     defaults = (default_pg_timeout, default_pg_nccl_timeout)
@@ -108,7 +112,7 @@ def _check(parameter: Tensor, mesh: DeviceMesh, shard: str) -> None:
         given = "is not sharded"
     elif (actual := parameter.device_mesh.mesh.flatten().tolist()) != ranks:
         given = f"is on the ranks {actual} and not on those of this replica, {ranks}"
-    elif not any(isinstance(each, Shard) for each in parameter.placements):
+    elif not any(isinstance(placement, Shard) for placement in parameter.placements):
         given = f"is placed as {parameter.placements}"
     else:
         return

@@ -1,4 +1,7 @@
-"""The folders in which the replicas of a sharded model save, each with the mark of its save."""
+"""The folders in which the replicas of a sharded model save.
+
+Each folder holds a *mark*, which is the ID of the save that has written it.
+"""
 
 import io
 import os
@@ -80,7 +83,7 @@ def count(parent: Path) -> int:
 
 def _numbers(parent: Path) -> list[int]:
     """Return the replicas whose folders are on this disk."""
-    names = (re.fullmatch(r"replica_(\d+)", each.name) for each in parent.glob("replica_*"))
+    names = (re.fullmatch(r"replica_(\d+)", path.name) for path in parent.glob("replica_*"))
     return sorted(int(name[1]) for name in names if name)
 
 
@@ -88,9 +91,9 @@ def to_load(parent: Path, replica: int) -> tuple[Path, Path]:
     """Return the folder to load for a saved replica, and the first one on this disk."""
     numbers = replica, min(_numbers(drafts.current(parent)), default=0)
     own, first = (drafts.current(folder(drafts.current(parent), m)) for m in numbers)
-    for each in own, *interrupted_saves.complete_drafts(folder(parent, replica)):
-        if each.exists() and _mark_in(each) == _mark_in(first):
-            return each, first
+    for candidate in own, *interrupted_saves.complete_drafts(folder(parent, replica)):
+        if candidate.exists() and _mark_in(candidate) == _mark_in(first):
+            return candidate, first
     if not own.exists():
         return files.stand_in(own, [first], replica), first
     warn(

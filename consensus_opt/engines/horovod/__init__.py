@@ -1,6 +1,7 @@
-"""The adapter of Horovod. It stands for ``horovod.torch``, to which it leaves all other names.
+"""The adapter of Horovod. It replaces ``horovod.torch``, and passes on all names it lacks.
 
-- ``optimizer``: ``DistributedOptimizer``, whose arguments for Horovod ``options`` checks.
+- ``optimizer``: ``DistributedOptimizer``.
+- ``options``: checks the arguments that configure Horovod's own all-reduce.
 - ``engine``: finds the names of the parameters, and the workers after a reset of ``hvd.elastic``.
 - ``state``: Horovod's functions that replace weights.
 """

@@ -1,4 +1,8 @@
-"""The ``Engine`` of a Horovod job: parameter names, the current transport, outside writes."""
+"""The ``Engine`` of a Horovod job.
+
+It knows the parameters' names, connects the workers anew after each ``hvd.init()``, and notices
+writes to the parameters that do not come from the optimizer.
+"""
 
 import os
 from collections.abc import Iterable
@@ -19,7 +23,7 @@ class HorovodEngine(Engine):
 
     _initialization: object = None
 
-    def __init__(self, optimizer: Any, named_parameters: Iterable[Any]) -> None:
+    def __init__(self, optimizer: torch.optim.Optimizer, named_parameters: Iterable[Any]) -> None:
         super().__init__(optimizer)
         self._named = [pair for pair in named_parameters if isinstance(pair, tuple)]
         self._versions: list[tuple[Tensor, int]] = []
@@ -81,6 +85,6 @@ class HorovodEngine(Engine):
         self.watch(bool(self._versions))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Give a copy the names of the optimizer's parameters; it finds the workers by itself."""
+        """Pickle the optimizer and its parameters' names; a copy finds the workers by itself."""
         held = set(map(id, self.parameters()))
         return type(self), (self.optimizer, [(n, p) for n, p in self._named if id(p) in held])

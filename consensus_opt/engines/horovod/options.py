@@ -7,7 +7,15 @@ from consensus_opt.methods import Method
 
 
 class Rules(NamedTuple):
-    """What a method accepts, what an error says of the rest, and the method's default transport."""
+    """Which of Horovod's options a method accepts.
+
+    Attributes:
+        reason: The words with which an error explains that an option does not apply.
+        advice: What the error about ``compression`` recommends instead.
+        compressions: The accepted values of ``compression``.
+        takes_predivide_factor: Whether ``gradient_predivide_factor`` may differ from 1.
+        transport: The method's default transport, if it has one.
+    """
 
     reason: str
     advice: str

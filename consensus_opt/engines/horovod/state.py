@@ -1,8 +1,9 @@
 """Horovod's functions that replace weights: ``broadcast_parameters`` and ``elastic.TorchState``.
 
-Both write to a model without its optimizer, which has to know: the mean model may be in place, and
-the method's state may refer to the previous weights. That state is reset if the weights were
-written after the last step, and the optimizer's state was not loaded since that step.
+Both write to a model without going through its optimizer. The optimizer has to know of that,
+because the mean model may be in place, and the method's state may refer to the previous weights.
+The method's state is reset if the weights were written after the last step, and the optimizer's
+state was not loaded since that step.
 """
 
 import copy
@@ -44,12 +45,12 @@ def follow(optimizer: ConsensusOptimizer) -> None:
 
 @in_scripts_call(Call.COLLECTIVE)
 def broadcast_parameters(params: Any, root_rank: int) -> None:
-    """Horovod's function; resets the method's state if the root has loaded only weights."""
-    own = [each for each in OPTIMIZERS if each.mean_model.in_place is None]
-    written = _addresses(p for each in own for p in each.workers.engine.written())
+    """Broadcast as Horovod does; reset the method's state if the root has loaded only weights."""
+    own = [optimizer for optimizer in OPTIMIZERS if optimizer.mean_model.in_place is None]
+    written = _addresses(p for optimizer in own for p in optimizer.workers.engine.written())
     hvd.broadcast_parameters(without_equal(params), root_rank)
     entries = sorted(params.items()) if isinstance(params, dict) else params
-    tensors = [each[1] if isinstance(each, tuple) else each for each in entries]
+    tensors = [entry[1] if isinstance(entry, tuple) else entry for entry in entries]
     loaded = [i for i, tensor in enumerate(tensors) if tensor.data_ptr() in written]
     loaded = allgather_values(loaded, "loaded")[root_rank]
     addresses = _addresses(tensors[i] for i in loaded)
@@ -65,9 +66,10 @@ def broadcast_state(
 ) -> None:
     """Give all ranks the root's state of the inner optimizer; collective over the whole job.
 
-    The method's state differs from rank to rank, and may hold a round in flight. So it stays if all
-    ranks have stepped together since their last load. Otherwise all load the root's, also a root
-    that has stepped: a loaded round is launched again, which all ranks have to do or none.
+    The method's state differs from rank to rank, and may hold a round in flight. So each rank keeps
+    its own if all ranks have stepped together since their last load. Otherwise all ranks load the
+    root's, including a root that has stepped. The reason is that a load launches the saved round
+    again, which either all ranks or none have to do.
     """
     engine = optimizer.workers.engine
     step = optimizer.clock if engine.is_watching and engine.is_current else None
@@ -139,7 +141,10 @@ class _OptimizerHandler(_elastic.OptimizerStateHandler):  # type: ignore[misc, n
 
 
 def _release_peers(optimizers: Iterable[ConsensusOptimizer]) -> None:
-    """If Horovod has failed, fail the ranks that wait in a round: the reset waits for them."""
+    """After an error of Horovod, make the ranks that wait in a round fail too.
+
+    Otherwise the reset would wait for them.
+    """
     if isinstance(sys.exc_info()[1], hvd.HorovodInternalError):
         for optimizer in optimizers:
             optimizer.transport.abandon()
@@ -147,7 +152,10 @@ def _release_peers(optimizers: Iterable[ConsensusOptimizer]) -> None:
 
 @torch.no_grad()
 def _end_evaluation(optimizers: Iterable[ConsensusOptimizer]) -> None:
-    """Leave ``eval()`` with the mean model as the worker's own, which is what a commit saves."""
+    """End ``optimizer.eval()``, but keep the mean model as the worker's own weights.
+
+    The mean model is what a commit during the evaluation has saved.
+    """
     states = {o: copy.deepcopy(o.state_dict()) for o in optimizers if o.mean_model.in_place}
     means = {t: t.clone() for o in states for t in _tensors(o) if not t.is_inference()}
     for optimizer in states:
@@ -161,7 +169,7 @@ def _end_evaluation(optimizers: Iterable[ConsensusOptimizer]) -> None:
 
 def _optimizers_of(tensors: Iterable[Tensor]) -> list[ConsensusOptimizer]:
     addresses = _addresses(tensors)
-    return [each for each in OPTIMIZERS if addresses & _addresses(_tensors(each))]
+    return [optimizer for optimizer in OPTIMIZERS if addresses & _addresses(_tensors(optimizer))]
 
 
 def _tensors(optimizer: ConsensusOptimizer) -> set[Tensor]:

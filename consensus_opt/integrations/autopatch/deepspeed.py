@@ -45,13 +45,21 @@ def _wrap(deepspeed: Any) -> None:
 
 
 def _is_from_lightning(args: Any) -> bool:
-    """Recognize the ``args`` of Lightning's DeepSpeedStrategy, which would validate one worker."""
+    """Recognize the ``args`` of Lightning's DeepSpeedStrategy, whose calls are passed on unchanged.
+
+    With a block, that strategy would validate a single worker's model.
+    """
     is_imported = any(name.endswith("strategies.deepspeed") for name in list(sys.modules))
     return is_imported and set(getattr(args, "__dict__", ())) == {"device_rank"}
 
 
-def _warn_of_unread_blocks(construct: Any, engine: Any, *args: Any, **kwargs: Any) -> None:
-    """Warn of a block that reaches an engine: the adapter removes a block that it has read."""
+def _warn_of_unread_blocks(
+    construct: Callable[..., None], engine: Any, *args: Any, **kwargs: Any
+) -> None:
+    """Construct an engine, and warn if its configuration still has something like a block.
+
+    The adapter removes a block that it has read, so any block that is left has no effect.
+    """
     config = getattr(kwargs.get("config_class"), "_param_dict", kwargs.get("config"))
     for path in block.similar_keys(config):
         warn(

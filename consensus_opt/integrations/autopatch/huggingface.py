@@ -6,11 +6,14 @@ If the configuration has the block, the object is converted to this package's su
 """
 
 import sys
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from warnings import warn
 
 from consensus_opt.engines.deepspeed.block import BLOCK, deepspeed_config
 from consensus_opt.patching import after_import, require, wrap
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 
 def _wrap_accelerator(module: Any) -> None:
@@ -20,7 +23,7 @@ def _wrap_accelerator(module: Any) -> None:
             wrap(module.Accelerator, "_prepare_deepspeed", _prepare)
 
 
-def _prepare(original: Any, accelerator: Any, *args: Any, **kwargs: Any) -> Any:
+def _prepare(original: Callable[..., Any], accelerator: Any, *args: Any, **kwargs: Any) -> Any:
     if deepspeed_config(accelerator).get(BLOCK) is not None:
         from consensus_opt.integrations.accelerate import Accelerator
 
@@ -30,7 +33,9 @@ def _prepare(original: Any, accelerator: Any, *args: Any, **kwargs: Any) -> Any:
     return original(accelerator, *args, **kwargs)
 
 
-def _check_plugins(construct: Any, accelerator: Any, *args: Any, **kwargs: Any) -> None:
+def _check_plugins(
+    construct: Callable[..., None], accelerator: Any, *args: Any, **kwargs: Any
+) -> None:
     """Raise if the block is in use and a patch is missing; warn if Accelerate ignores the block."""
     construct(accelerator, *args, **kwargs)
     given = getattr(kwargs.get("deepspeed_plugin"), "deepspeed_config", {})
@@ -51,7 +56,7 @@ def _wrap_trainer(module: Any) -> None:
         wrap(module, "deepspeed_init", _deepspeed_init)
 
 
-def _deepspeed_init(original: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
+def _deepspeed_init(original: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
     if deepspeed_config(trainer.accelerator).get(BLOCK) is not None:
         from consensus_opt.integrations.huggingface import adopt
 

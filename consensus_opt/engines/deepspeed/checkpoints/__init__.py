@@ -125,10 +125,11 @@ class Checkpoints:
             identical_files.link_to_worker_0(root / tag, self._worker)
 
     def load(self, load_dir: str | Path, tag: Any = None, *args: Any, **kwargs: Any) -> Any:
-        """Load this worker; where fewer workers saved, worker m loads number m modulo them.
+        """Load this worker. If N workers have saved, worker m loads number ``m % N``.
 
-        A checkpoint of DeepSpeed alone is loaded by all workers. So is one with another number of
-        shards, after a conversion. A worker whose files are of another save loads worker 0.
+        All workers load a checkpoint of plain DeepSpeed. They also all load a checkpoint with
+        another number of shards, after a conversion. A worker whose files are from another save
+        loads the files of worker 0.
         """
         self._consensus.mean_model.check_absent("engine.load_checkpoint()")
         given = inspect.signature(self._load).bind(load_dir, tag, *args, **kwargs).arguments
@@ -144,7 +145,10 @@ class Checkpoints:
             return self._load_worker(0, load_dir, tag, given)
         return loaded
 
-    def _load_worker(self, worker: int, load_dir: str | Path, tag: Any, given: Any) -> Any:
+    def _load_worker(
+        self, worker: int, load_dir: str | Path, tag: Any, given: dict[str, Any]
+    ) -> Any:
+        """Load the files of ``worker``; ``given`` has further arguments of the load."""
         root = Path(load_dir)
         tag = self._latest(worker, root) if tag is None else tag
         if tag is not None and self._engine.use_node_local_storage():
@@ -178,7 +182,7 @@ class Checkpoints:
         return path, client_state
 
     def _load_files(
-        self, files: WorkerFiles | None, load_dir: str | Path, tag: Any, given: Any
+        self, files: WorkerFiles | None, load_dir: str | Path, tag: Any, given: dict[str, Any]
     ) -> Any:
         if files is not None:
             is_inside = files.folder.is_relative_to(load_dir)
@@ -206,7 +210,7 @@ class Checkpoints:
         with on_all_ranks(f"load {root}"):
             tag = layout.latest(root, worker)
         tags = all_gather(tag)  # a kill may have left the disks different
-        return next((each for each in tags if each is not None), None)
+        return next((tag for tag in tags if tag is not None), None)
 
     def _files_of(
         self, worker: int, root: Path, tag: Any, options: dict[str, Any]
@@ -231,11 +235,15 @@ class Checkpoints:
         return files
 
     def _load_state(self, folder: Path, unused: Collection[Path]) -> None:
-        """Load the state of consensus; without ZeRO a smaller replica may have saved it."""
-        names = {each.name for each in unused}
+        """Load the state of consensus.
+
+        Without ZeRO a smaller replica may have saved it, so a rank that has no file reads the file
+        of rank 0.
+        """
+        names = {file.name for file in unused}
         candidates = (layout.state_file(folder, rank) for rank in (self._rank, 0))
-        files = (each for each in candidates if each.name not in names)
-        state: dict[str, Any] = next((read(each) for each in files if each.is_file()), {})
+        files = (file for file in candidates if file.name not in names)
+        state: dict[str, Any] = next((read(file) for file in files if file.is_file()), {})
         consensus = self._consensus
         if state or consensus._is_scripts_own or not consensus.workers.own.needs_own_state:
             consensus.load_state_dict(state)
@@ -243,11 +251,14 @@ class Checkpoints:
             self._start_at_engines_step()
 
     def _follow_saved_method(self, folder: Path) -> None:
-        """Take the method to which a job of another sharding had changed; collective."""
+        """Change to the method that the saved job had changed to, if any; collective.
+
+        This is for a converted checkpoint, whose other state of consensus is not loaded.
+        """
         file = layout.state_file(folder, 0)
         with on_all_ranks(f"read {file}"):
             history = read(file)[KEY]["history"] if file.is_file() and self._leads_node else {}
-        texts = [each for each in all_gather(history.get(METHOD)) if each is not None]
+        texts = [text for text in all_gather(history.get(METHOD)) if text is not None]
         self._consensus.follow_saved_method({"history": {METHOD: texts[0]} if texts else {}})
 
     def _start_at_engines_step(self) -> None:
@@ -262,7 +273,10 @@ class Checkpoints:
         self._consensus.load_state_dict(state)
 
     def _start_from_universal(self) -> None:
-        """Continue from a user's own conversion; a round that is overdue follows the next step."""
+        """Continue from a universal checkpoint that the user has made with DeepSpeed's tools.
+
+        A round that is overdue follows the next step.
+        """
         self._set_clock()
         if not self._consensus.workers.own.are_identical:
             warn(

@@ -32,7 +32,7 @@ class Checksum(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """Names what a checksum or a text stands for: a ``key`` in the state of an ``owner``."""
+    """Says what a checksum or a text describes: one ``key`` in the state of an ``owner``."""
 
     key: str
     owner: str

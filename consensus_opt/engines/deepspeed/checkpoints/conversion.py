@@ -4,8 +4,8 @@ One rank for each disk collects links to all saved shards in a temporary folder,
 that are on other nodes' disks. Each rank cuts its new shard out of them. The new shards are then
 compared with the saved files, which are only read.
 
-Workers that differ continue from their mean weights, with worker 0's optimizer state and buffers.
-On node-local disks they continue from worker 0.
+If the saved workers differ, the job continues from their mean weights, with worker 0's optimizer
+state and buffers. If their files are on node-local disks, it continues from worker 0.
 """
 
 import os
@@ -46,9 +46,13 @@ _CHUNK_BYTES = 2**26
 
 
 class Saved(NamedTuple):
-    """A ZeRO checkpoint: each worker's folder, its number of shards, and the model's keys.
+    """A ZeRO checkpoint that needs a conversion.
 
-    ``loads_optimizer`` is False if the job wants only the weights.
+    Attributes:
+        folders: The folder of each saved worker.
+        shards: The number of shards of each worker.
+        names: The keys of the saved model's state dict.
+        loads_optimizer: False if the job wants only the weights.
     """
 
     folders: list[Path]
@@ -83,7 +87,7 @@ def find_other_sharding(engine: Any, root: Path, tag: Any, options: dict[str, An
     model = saves.first_model(folders)
     if not model.get("param_shapes") or model["dp_world_size"] == engine.seq_dp_world_size:
         return None
-    first = min(all_gather(next(m for m, each in enumerate(folders) if saves.model_file(each))))
+    first = min(all_gather(next(m for m, folder in enumerate(folders) if saves.model_file(folder))))
     if first > 0:
         folders = [stand_in(folders[0], [folders[first]], 0)]
     return Saved(
@@ -121,7 +125,10 @@ def load(
 
 
 def contents_of(folder: Path, count: int, saved: Saved) -> checksums.Contents:
-    """Return what a folder of so many shards holds, which the ranks read in turn; collective."""
+    """Return the checksums of a folder with ``count`` shards; collective.
+
+    The ranks divide the shards among themselves for reading.
+    """
     with refusing(saved):
         turns = range(dist.get_rank(), count, dist.get_world_size())
         own = {shard: checksums.of_files(folder, shard) for shard in turns}
@@ -175,8 +182,8 @@ def _differing_workers(saved: Saved) -> list[list[Path]]:
     if len(saved.folders) == 1 or not all(map(saves.model_file, saved.folders)):
         return []
     workers = [
-        sorted(set(each.folder.glob(OPTIMIZER_FILES)) - each.unused, key=saves.shard_of)
-        for each in saves.of_all_workers(saved.folders)
+        sorted(set(worker.folder.glob(OPTIMIZER_FILES)) - worker.unused, key=saves.shard_of)
+        for worker in saves.of_all_workers(saved.folders)
     ]
     distinct = {file.stat().st_ino for files in workers for file in files}
     are_whole = all(len(files) == saved.shards for files in workers)
@@ -259,7 +266,10 @@ def _check_fetched(file: Path) -> None:
 
 @contextmanager
 def refusing(saved: Saved) -> Iterator[list[Exception]]:
-    """Wait for all ranks after the block, and refuse the conversion on all if it failed on one."""
+    """Wait for all ranks after the block, and refuse the conversion on all if one has failed.
+
+    The block may add errors to the yielded list.
+    """
     try:
         with on_all_ranks("convert the checkpoint") as errors:
             yield errors

@@ -1,4 +1,4 @@
-"""Raises on all ranks what has failed on one, so that a full disk leaves no rank waiting."""
+"""Raises an error of one rank on all ranks, so that a full disk leaves no rank waiting."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,7 +14,7 @@ from consensus_opt.patching import patched
 
 @contextmanager
 def deferring(errors: list[Exception]) -> Iterator[None]:
-    """Note an error of the block and go on, because collective calls follow."""
+    """Add an error of the block to ``errors`` and go on, because collective calls follow."""
     try:
         yield
     except Exception as error:
@@ -25,7 +25,7 @@ def deferring(errors: list[Exception]) -> Iterator[None]:
 def on_all_ranks(what: str) -> Iterator[list[Exception]]:
     """Wait for all ranks after the block, and raise on all of them if it has failed on one.
 
-    That rank raises its own error. The block may add errors to the yielded list.
+    A rank that has failed raises its own error. The block may add errors to the yielded list.
     """
     errors: list[Exception] = []
     with deferring(errors):
@@ -46,7 +46,10 @@ ALL_RANKS = Ranks(on_all_ranks, lambda number: max(all_gather(number)))
 
 @contextmanager
 def writing(engine: Any, folder: Path, mark: int = NO_MARK, prefix: str = "") -> Iterator[None]:
-    """Mark and prefix the files that DeepSpeed saves, and raise a failed write on all ranks."""
+    """Return a block in which DeepSpeed's saved files get a mark and a prefix to their names.
+
+    The mark is the ID of the save. A write that fails raises on all ranks, at the end of the block.
+    """
     writer = engine.checkpoint_engine
     plain_save = writer.save
 

@@ -19,7 +19,8 @@ from consensus_opt.migrations import deepspeed_folders
 
 COUNT = "replicas"
 PREFIX = "replica."
-"""Precedes the other workers' files: ``ds_to_universal`` would take them for worker 0's."""
+"""Precedes the other workers' file names, or ``ds_to_universal`` would take them for worker 0's.
+"""
 SAVED = re.compile(
     r"replica(s|_\d+)|(replica_\d+/)?"
     r"([^/]*mp_rank_\d+_(model|optim)_states\.pt|consensus_rank_\d+\.pt|workers|\.link)"
@@ -76,7 +77,7 @@ def without_prefixes(folder: Path, hidden: Collection[Path] = ()) -> Iterator[Pa
 
 def saved_files(folder: Path) -> list[Path]:
     """Return the files of one worker's checkpoint, without those of the user."""
-    return [each for each in folder.glob("*.pt") if SAVED.fullmatch(each.name)]
+    return [file for file in folder.glob("*.pt") if SAVED.fullmatch(file.name)]
 
 
 def check_present(folder: Path) -> None:

@@ -34,7 +34,7 @@ def own_shard(engine: Any, folder: Path) -> dict[str, Any]:
         if in_saved_groups.get(name) != group:
             raise ValueError(f"the saved optimizer does not have {name} in parameter group {group}")
     masters, states = _gathered_slices(engine, folder)
-    old, new = (shards.base_optimizer(each)["param_groups"] for each in (saved, own))
+    old, new = (shards.base_optimizer(state)["param_groups"] for state in (saved, own))
     groups = [copy.deepcopy(a) | {"params": b["params"]} for a, b in zip(old, new, strict=True)]
     own |= {key: saved[key] for key in _OF_ALL_SHARDS if key in saved}
     return shards.replaced(own, masters, {"state": states, "param_groups": groups})
@@ -48,7 +48,7 @@ def _gathered_slices(engine: Any, folder: Path) -> tuple[list[Tensor], dict[int,
         with patched(zero, bit16_groups=zero.round_robin_bit16_groups):
             zero._link_all_hp_params()
     held = list(masters_of(engine))
-    pieces = {engine.param_names[each.weight]: each for _, pieces in held for each in pieces}
+    pieces = {engine.param_names[piece.weight]: piece for _, pieces in held for piece in pieces}
     numbers = {name: i for i, group in enumerate(engine._get_zero_param_shapes()) for name in group}
     masters = [torch.zeros_like(master, device="cpu") for master, _ in held]
     states: dict[int, dict[str, Any]] = {}
@@ -77,7 +77,10 @@ def _saved_parts(folder: Path) -> Iterator[tuple[shards.Part, int]]:
 
 
 def _copy_overlap(values: Tensor, first: int, piece: Piece, target: Tensor) -> None:
-    """Copy those values of a weight, from number ``first`` on, that the piece holds."""
+    """Copy into ``target`` those of a weight's values that the piece holds.
+
+    ``values`` is a part of the flattened weight that begins at the index ``first``.
+    """
     start = max(first, piece.held.start)
     length = min(first + len(values), piece.held.stop) - start
     if length > 0:
@@ -92,12 +95,13 @@ def load(
     shard: dict[str, Any],
     options: dict[str, Any],
 ) -> Any:
-    """Load a folder with this shard, and return what ``load_checkpoint`` does; collective.
+    """Load a checkpoint with ``shard`` as this rank's optimizer state; collective.
 
-    DeepSpeed takes it for a universal checkpoint, of which all ranks read the first model file.
+    Return what ``load_checkpoint`` returns. DeepSpeed is made to take the folder for a universal
+    checkpoint, of which all ranks read the first model file.
     """
 
-    def load_shard(*_: Any, **__: Any) -> bool:
+    def load_shard(*_: object, **__: object) -> bool:
         by_rank = [shard] * engine.seq_dp_world_size  # ZeRO reads only its own
         engine.optimizer.load_state_dict(by_rank, load_from_fp32_weights=True)
         return True
@@ -131,7 +135,10 @@ def load_weights(
     parts: dict[str, list[Tensor]],
     options: dict[str, Any],
 ) -> Any:
-    """Do as :func:`load` does with these weights, and leave the optimizer's state as it is."""
+    """Load a checkpoint like :func:`load`, but only the weights in ``parts``; collective.
+
+    The optimizer's state stays as it is.
+    """
     _load_module(engine, folder, options)
     for name, parameter in engine.module.named_parameters():
         if name in parts:
@@ -152,8 +159,8 @@ def load_weights(
 def with_masters_from_weights(engine: Any) -> AbstractContextManager[None]:
     """Return a block for a load without the optimizer, which takes any number of saved shards.
 
-    DeepSpeed would refuse the saved masters of another number. Below stage 3, it has loaded the
-    whole weights by then, from which the masters follow.
+    DeepSpeed would refuse masters that were saved in another number of shards. Below stage 3 it has
+    loaded the whole weights by then, so the masters are rebuilt from those.
     """
     plain = engine._load_zero_checkpoint
 
@@ -185,10 +192,10 @@ def _load_module(engine: Any, folder: Path, options: dict[str, Any]) -> None:
     engine.load_module_state_dict(
         {"module": models[0]["module"]}, strict, options.get("custom_load_fn")
     )
-    fragments = [each.get("frozen_param_fragments") or {} for each in models]
+    fragments = [model.get("frozen_param_fragments") or {} for model in models]
     for name, parameter in engine.module.named_parameters():
         if is_stage_3 and name in fragments[0]:
-            padded = torch.cat([each[name].flatten() for each in fragments])
+            padded = torch.cat([of_rank[name].flatten() for of_rank in fragments])
             shape = models[0]["frozen_param_shapes"][name]
             _write_whole(parameter, padded[: shape.numel()].view(shape))
 
@@ -202,6 +209,6 @@ def compare(engine: Any, saved: checksums.Contents) -> None:
         own = checksums.of_optimizer(engine.optimizer.state_dict(), shapes, rank, ranks)
     of_job = all_gather(own, checksums.Entry, checksums.Checksum)
     of_worker = dist.get_process_group_ranks(engine.optimizer.dp_process_group)
-    loaded = checksums.joined(of_job[each] for each in of_worker)
+    loaded = checksums.joined(of_job[peer] for peer in of_worker)
     owners = {entry.owner for entry in loaded}  # the job may train fewer weights than it has saved
     checksums.compare({entry: saved[entry] for entry in saved if entry.owner in owners}, loaded)

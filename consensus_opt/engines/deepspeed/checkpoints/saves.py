@@ -1,7 +1,8 @@
 """Tells which files in the folder of a tag belong to its latest save.
 
 Plain DeepSpeed overwrites only worker 0's files, and only as many as it needs. So worker 0's model
-decides which save the folder holds, and all other files must carry the same mark.
+decides which save the folder holds. All other files must carry the same *mark*, which is the ID
+that a save writes into each of its files.
 
 Each rank reads worker 0's marks and those of its own worker, so ranks agree without a message.
 """
@@ -31,7 +32,7 @@ class WorkerFiles(NamedTuple):
     """The files in a worker's folder.
 
     Attributes:
-        mark: The mark of its model.
+        mark: The mark (the ID of the save) in the worker's model file.
         unused: Files of other saves that the model's save does not need.
         foreign: Files of other saves in the place of files that it needs.
     """
@@ -65,8 +66,8 @@ def shard_of(file: Path) -> int:
 
 def model_file(folder: Path) -> Path | None:
     """Return the first file of a worker's model; the latest, if stages have saved several."""
-    files = [each for each in layout.saved_files(folder) if _MODEL.fullmatch(each.name)]
-    return max(files, key=lambda each: (-shard_of(each), each.stat().st_mtime_ns), default=None)
+    files = [file for file in layout.saved_files(folder) if _MODEL.fullmatch(file.name)]
+    return max(files, key=lambda file: (-shard_of(file), file.stat().st_mtime_ns), default=None)
 
 
 def first_model(folders: list[Path]) -> Any:
@@ -109,9 +110,9 @@ def of_all_workers(folders: list[Path]) -> list[WorkerFiles]:
             layout.check_present(folder)
             workers.append(_survey(folder, reads_shards=True))
     first, *others = filter(None, workers)
-    kept = [first, *(each for each in others if each.mark == first.mark and not each.foreign)]
+    kept = [first, *(other for other in others if other.mark == first.mark and not other.foreign)]
     if len(kept) < len(folders):
-        stale = sorted(set(folders).difference(each.folder for each in kept))
+        stale = sorted(set(folders).difference(worker.folder for worker in kept))
         _warn(stale, first, "they are left out")
     for worker in kept:
         for file in _loaded(worker.folder, reads_shards=True) - worker.unused:
@@ -135,7 +136,7 @@ def check_other_workers(folders: list[Path], reads_shards: bool) -> None:
 
 def _loaded(folder: Path, reads_shards: bool) -> set[Path]:
     files = layout.saved_files(folder)
-    return {each for each in files if reads_shards or not each.match("*_optim_states.pt")}
+    return {file for file in files if reads_shards or not file.match("*_optim_states.pt")}
 
 
 def compare_disks(root: Path, tag: str) -> None:
@@ -173,13 +174,13 @@ def _survey(folder: Path, reads_shards: bool) -> WorkerFiles | None:
     model = read_lazily(leading)
     mark = mark_of(model)
     files = set(layout.saved_files(folder))
-    needed = {each for each in files if _is_needed(each, leading, model)}
+    needed = {file for file in files if _is_needed(file, leading, model)}
     compared = needed & _loaded(folder, reads_shards)
-    others = {each for each in compared - {leading} if mark_of(read_lazily(each)) != mark}
-    present = {_role(each) for each in needed - others}
-    foreign = [each for each in sorted(others) if _role(each) not in present]
+    others = {file for file in compared - {leading} if mark_of(read_lazily(file)) != mark}
+    present = {_role(file) for file in needed - others}
+    foreign = [file for file in sorted(others) if _role(file) not in present]
     if mark == NO_MARK:  # plain DeepSpeed has no state of consensus to put in their place
-        foreign = [each for each in foreign if not each.match("consensus_rank_*")]
+        foreign = [file for file in foreign if not file.match("consensus_rank_*")]
     return WorkerFiles(folder, mark, frozenset(files - needed | others), foreign)
 
 
@@ -211,6 +212,7 @@ def _is_overwritten(folders: list[Path]) -> bool:
 
 
 def _whole(files: WorkerFiles) -> WorkerFiles:
+    """Return these files, or raise if a file that they need is from another save."""
     if files.foreign:
         raise RuntimeError(
             f"{files.foreign[0]} is of another save than the model beside it: a save over this tag "

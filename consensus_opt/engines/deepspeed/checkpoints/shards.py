@@ -59,7 +59,7 @@ def replaced(zero: dict[str, Any], slices: list[Tensor], entries: dict[str, Any]
 def group_numbers(zero: dict[str, Any], shapes: list[dict[str, Any]]) -> dict[str, int]:
     """Return the parameter group of each weight; stage 3 may cut a group into several slices."""
     groups = enumerate(base_optimizer(zero)["param_groups"])
-    return {name: number for number, each in groups for i in each["params"] for name in shapes[i]}
+    return {name: number for number, group in groups for i in group["params"] for name in shapes[i]}
 
 
 def parts(
@@ -79,7 +79,7 @@ def parts(
             places = _parts_below_stage_3(shapes[number], gaps[number], rank, size)
         moments, scalars = _split(states.get(number, {}), {own.numel(), size})
         for name, at in places:
-            yield Part(name, own[at], {key: each[at] for key, each in moments.items()}, scalars)
+            yield Part(name, own[at], {key: moment[at] for key, moment in moments.items()}, scalars)
 
 
 def part_size(shape: Any, rank: int, ranks: int) -> int:
@@ -90,7 +90,7 @@ def part_size(shape: Any, rank: int, ranks: int) -> int:
 
 
 def described(values: dict[str, Any]) -> dict[str, str]:
-    """Return scalars or settings as texts, which are equal if the numbers are."""
+    """Return scalars or settings as texts, which are equal exactly if the numbers are equal."""
     keys = values.keys() - _RECOMPUTED - {"params"}
     return {key: repr([_number(leaf) for leaf in tree_leaves(values[key])]) for key in keys}
 
@@ -106,7 +106,10 @@ def _number(value: Any) -> Any:
 def _parts_below_stage_3(
     shapes: dict[str, Any], gaps: list[int], rank: int, size: int
 ) -> Iterator[tuple[str, slice]]:
-    """ZeRO also saves these places, but wrong ones with ``"round_robin_gradients"``."""
+    """Yield the name of each parameter in a rank's slice, with its place in the slice.
+
+    ZeRO saves these places too, but they are wrong with ``"round_robin_gradients"``.
+    """
     start = -rank * size
     for (name, shape), gap in zip(shapes.items(), gaps, strict=True):
         end = start + math.prod(shape)
