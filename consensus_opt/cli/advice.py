@@ -46,13 +46,21 @@ _BOUNDS = (
 
 
 class Row(NamedTuple):
-    """A way to train: a step's bytes, their seconds on the link, and the least that it takes."""
+    """One way to train, as a row of the plan's table.
+
+    Attributes:
+        name: The name in the table.
+        size: The bytes that a step sends.
+        sending: The seconds that those bytes take on the link.
+        bound: The least number of seconds that a step takes.
+        candidate: The candidate of ``auto()``; None for a baseline.
+    """
 
     name: str
     size: float
     sending: float
     bound: float
-    candidate: Candidate | None = None  # the baseline has none
+    candidate: Candidate | None = None
 
 
 def one_node(engine: str) -> str:
@@ -67,7 +75,7 @@ def advise(cluster: Cluster, params: int, step: float) -> str:
     conditions = Conditions(cluster.link, cluster.nodes, params)
     _, *compressed = candidates()
     baselines = _baselines(cluster, conditions, step)
-    ours = {each: _row(each, conditions, step) for each in compressed}
+    ours = {candidate: _row(candidate, conditions, step) for candidate in compressed}
     choices = [*baselines, ours[by_bounds(compressed, step, conditions)]]
     fastest = min(row.bound for row in choices)
     best = next(row for row in choices if _WORTH_IT * row.bound <= fastest)
@@ -151,7 +159,10 @@ def _prefix(cluster: Cluster, best: Row) -> str:
 
 
 def _code(cluster: Cluster, method: str) -> str:
-    """Return the code, with each statement on one line: programs pick the lines out."""
+    """Return the code that uses a method.
+
+    Each statement is on one line, because programs pick the lines out.
+    """
     if cluster.engine == "deepspeed":
         block = {"method": method, "replica_size": "node"}
         return f'"consensus": {json.dumps(block)}'

@@ -17,11 +17,11 @@ from consensus_opt.verify.job import software
 from consensus_opt.verify.meeting import Rendezvous, find_launch
 
 _MEASURING = 120.0
-"""Seconds that the measurements may take beside the timeout, which holds for each message."""
+"""Seconds that the measurements may take on top of the timeout, which holds for each message."""
 
 
 class Rank(NamedTuple):
-    """What a rank reports about itself; ``gpu`` is a UUID, and without one GPU fields are empty."""
+    """What a rank reports about itself. ``gpu`` is the UUID of its GPU, or empty without one."""
 
     rank: int
     host: str

@@ -11,12 +11,18 @@ BASELINES = {
     "mpi": "MPI's all-reduce",
 }
 _HOROVOD_CYCLE, _HOROVOD_CROSSINGS = 0.001, 3
-"""An operation waits for a cycle: its seconds, and its latencies for each node (a ring)."""
+"""An operation of Horovod waits for a cycle.
+
+The cycle takes this many seconds, plus this many latencies for each node, because its messages pass
+around a ring.
+"""
 
 
 @dataclass(frozen=True)
 class Cluster:
-    """Nodes with ``gpus`` ranks each; a node's bandwidth in bytes/s, its latency in seconds.
+    """A number of nodes with ``gpus`` ranks each.
+
+    ``bandwidth`` is that of a node's link in bytes/s, and ``latency`` is in seconds, one way.
 
     Under every engine a node is one worker. What happens inside it is part of a step on one node.
 
@@ -39,7 +45,7 @@ class Cluster:
 
     @property
     def host_message(self) -> float:
-        """The seconds of a message between hosts, beside its bytes: it takes a round trip."""
+        """The seconds that a message between hosts takes on top of its bytes: a round trip."""
         return self.cycle * self.through_horovod + 2 * self.latency
 
     @property

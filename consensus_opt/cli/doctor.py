@@ -42,7 +42,10 @@ BACKENDS = {
         "DS_BUILD_OPS=0 pip install --no-build-isolation 'consensus-opt[deepspeed]'",
     ),
 }
-"""By package: code that imports it, an expression for its build options, and its installation."""
+"""For each package: code that imports it, an expression for its build options, and a remedy.
+
+The remedy says how to install the package.
+"""
 _CHECK_KERNELS = """import torch, warnings
 from consensus_opt.compression.gradients import self_check as gradients
 from consensus_opt.compression.parameters import self_check as one_bit

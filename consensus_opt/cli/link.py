@@ -20,9 +20,9 @@ _SMALLEST, _LARGEST = 1 << 14, 1 << 26
 _ENOUGH = 0.4
 """Seconds that a transfer has to take for the initial burst to be negligible."""
 _PEERS = 7
-"""A rank sends to all other nodes at once, as in a round, but to at most so many."""
+"""A rank sends to all other nodes at once, as in a round, but to at most this many."""
 _RAMP = 20
-"""TCP regains its window within so many round trips."""
+"""TCP regains its window within this many round trips."""
 _NEGLIGIBLE = 0.02
 """A delay below this fraction of a step is ignored."""
 
@@ -31,8 +31,8 @@ class Link(NamedTuple):
     """The slowest link between nodes; rates are bytes/s in each direction, and times are seconds.
 
     Attributes:
-        bandwidth: Of a node, when all its ranks send.
-        latency: One way.
+        bandwidth: The rate of a node, when all its ranks send.
+        latency: The time that an empty message takes one way.
         flows: The pairs of ranks that shared that bandwidth; each has one TCP connection.
         flow: The rate of one such pair alone.
         pause: How long the link was silent before ``slow_start`` was measured.
@@ -65,7 +65,7 @@ def measure(
     senders = [node[:ranks] for node in nodes]
     together = _Traffic(transport, senders, min(len(nodes) - 1, _PEERS), device)
     # Headers are sent from the host, which may use another network than NCCL.
-    latency = max(replace(together, device=each).latency() for each in sorted({device, "cpu"}))
+    latency = max(replace(together, device=kind).latency() for kind in sorted({device, "cpu"}))
     bandwidth = together.bandwidth()
     alone = _Traffic(transport, [node[:1] for node in nodes], 1, device)
     flows = ranks * together.peers
@@ -86,9 +86,10 @@ def _clamped(size: float) -> int:
 
 @dataclass(frozen=True)
 class _Traffic:
-    """These ranks of each node send to their counterparts on the next ``peers`` nodes.
+    """A pattern of traffic: the ranks in ``nodes`` send to the next ``peers`` nodes.
 
-    All methods are collective over the whole transport, and return the same on all ranks.
+    Each rank sends to the ranks at its own position in those nodes. All methods are collective over
+    the whole transport, and return the same on all ranks.
     """
 
     transport: BackendTransport
@@ -116,7 +117,7 @@ class _Traffic:
         return len(self.nodes[0]) * size / max(busy - empty, busy / 4)
 
     def added_by(self, pause: float, size: int) -> float:
-        """Return how much longer so many bytes of each rank take after a pause than without."""
+        """Return how much longer ``size`` bytes of each rank take after a pause than without."""
         warm = self._seconds(size, 5).median()
         return (self._seconds(size, 3, pause).median() - warm).item()
 

@@ -26,7 +26,7 @@ _FASTEST_SOCKET = 20e9 / 8
 
 
 def settings() -> Settings:
-    """Return those of this process and its network namespace; only Linux has the sysctls."""
+    """Return the TCP and NCCL settings of this process; only Linux has the sysctls."""
     found = {name: os.environ[name] for name in _NCCL_SOCKETS if name in os.environ}
     for name in (_SLOW_START, *_BUFFERS):
         with suppress(OSError):
@@ -37,13 +37,13 @@ def settings() -> Settings:
 def advice(link: Link, ranks: Sequence[Settings], over_nccl: bool) -> str:
     """Return the commands that would make this link faster, with their reasons; empty if none."""
     found = []
-    if link.slow_start and any(each.get(_SLOW_START, "0") != "0" for each in ranks):
+    if link.slow_start and any(rank.get(_SLOW_START, "0") != "0" for rank in ranks):
         found += ["# TCP starts slowly after each pause between two rounds."]
         found += [f"sudo sysctl -w net.ipv4.{_SLOW_START}=0"]
     buffers = list(_buffers(link, ranks))
     found += buffers
     adds_up = link.flows > 1 and link.bandwidth > _ADDS_UP * link.flows * link.flow
-    lacks_sockets = over_nccl and not all(each.keys() & _NCCL_SOCKETS for each in ranks)
+    lacks_sockets = over_nccl and not all(rank.keys() & _NCCL_SOCKETS for rank in ranks)
     if lacks_sockets and (buffers or (adds_up and link.flow < _FASTEST_SOCKET)):
         found += ["# The flows limit the bandwidth. Over TCP, NCCL can open several for each peer."]
         found += ["export " + " ".join(f"{name}={value}" for name, value in _NCCL_SOCKETS.items())]
@@ -52,13 +52,17 @@ def advice(link: Link, ranks: Sequence[Settings], over_nccl: bool) -> str:
 
 
 def _buffers(link: Link, ranks: Sequence[Settings]) -> Iterator[str]:
-    """A sysctl has the least, the initial and the largest size of a buffer; only the last grows."""
+    """Yield the lines that enlarge TCP's buffers, if those limit a flow.
+
+    Each sysctl has the least, the initial and the largest size of a buffer. Only the largest is
+    raised.
+    """
     sizes = {
-        name: min((each[name].split() for each in ranks if name in each), key=lambda s: int(s[-1]))
+        name: min((rank[name].split() for rank in ranks if name in rank), key=lambda s: int(s[-1]))
         for name in _BUFFERS
-        if any(name in each for each in ranks)
+        if any(name in rank for rank in ranks)
     }
-    smallest = min((int(each[-1]) for each in sizes.values()), default=_LARGEST_BUFFER)
+    smallest = min((int(size[-1]) for size in sizes.values()), default=_LARGEST_BUFFER)
     in_flight = link.bandwidth / link.flows * 2 * link.latency
     if in_flight < _FULL * smallest or smallest >= _LARGEST_BUFFER:
         return

@@ -36,7 +36,11 @@ def scaled(value: float, unit: str) -> str:
 
 
 def _read(text: str, factors: dict[str, float], example: str, least: float) -> float:
-    """A comma may separate thousands or decimals, and a last "m" may stand for minutes."""
+    """Parse a number with one of the units in ``factors``, or raise ``ValueError``.
+
+    A comma is refused because it may separate thousands or decimals, and a final "m" because it may
+    stand for minutes.
+    """
     with suppress(InvalidNumber, KeyError):
         quantity = Quantity(text, binary=True)
         value = float(quantity) * factors[quantity.units]

@@ -1,6 +1,6 @@
 """Checks that ``auto()`` keeps the workers identical, whatever it chooses.
 
-What it chooses on the real link depends on the clock. So the other checks give it a link.
+What it chooses on the real link depends on measured times. So two further checks tell it the link.
 """
 
 import torch
@@ -12,10 +12,17 @@ from consensus_opt.verify.model import Task, rounding
 from consensus_opt.verify.ranks import compare_histories
 
 FAST, SLOW = 0.1, 30
-"""Links on which any number of workers takes the exact all-reduce, and low-rank gradients."""
+"""Values of ``auto(link=)``.
+
+For any number of workers, ``auto()`` takes the exact all-reduce on the fast link, and low-rank
+gradients on the slow one.
+"""
 _STEPS = 18
 _MOST_ERROR = 0.6
-"""The data are noise, of which low-rank gradients hold back a few steps in their residuals."""
+"""The largest relative error that is allowed.
+
+The data are noise, of which low-rank gradients hold back a few steps in their residuals.
+"""
 
 
 def check(job: VerifyJob, train: Trainer, link: float | None = None) -> str:
@@ -23,7 +30,7 @@ def check(job: VerifyJob, train: Trainer, link: float | None = None) -> str:
     shapes = [(64 * job.replica_size, 256)] * 3
     task = Task(auto(link=link), torch.float32, shapes, _STEPS, job.replica_size)
     history = train(job, task).history
-    if fault := compare_histories(job, [each[-1:] for each in history], job.world.size):
+    if fault := compare_histories(job, [seen[-1:] for seen in history], job.world.size):
         return fault
     allowed = rounding(task.dtype) if link == FAST else _MOST_ERROR
     for layer, seen in enumerate(history):

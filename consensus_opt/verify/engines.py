@@ -30,7 +30,10 @@ _BUCKET_BYTES = 128 << 10
 
 
 class Shard(NamedTuple):
-    """The values of a flattened gradient that are quantized together, with a shape's columns."""
+    """The range of a flattened gradient that is quantized together.
+
+    ``shape`` is the shape from which the quantization takes its columns.
+    """
 
     start: int
     size: int
@@ -130,7 +133,7 @@ def horovod(job: VerifyJob, task: Task, name: str | None = None) -> Trained:
 
 
 def close(job: VerifyJob, optimizer: ConsensusOptimizer) -> None:
-    """Free the communicators of an optimizer that shares none, once no rank uses them."""
+    """Free an optimizer's communicators once no rank uses them; it must not share them."""
     if job.device.type == "cuda":
         torch.cuda.synchronize()
     gather_numbers(job.world, [0])  # a barrier
@@ -139,6 +142,7 @@ def close(job: VerifyJob, optimizer: ConsensusOptimizer) -> None:
 
 
 def _shared(job: VerifyJob, name: str, connect: Callable[[], Transport]) -> Transport:
+    """Return the transport of this name, and connect it only the first time."""
     key = name, job.replica_size
     if key not in job.connections:
         job.connections[key] = connect()
@@ -158,7 +162,9 @@ def scaler_for(job: VerifyJob, task: Task) -> GradScaler:
     return GradScaler(job.device.type, LOSS_SCALE, enabled=bool(task.overflows))
 
 
-def accumulate(model: nn.Module, optimizer: Any, scaler: GradScaler, step: int) -> None:
+def accumulate(
+    model: nn.Module, optimizer: torch.optim.Optimizer, scaler: GradScaler, step: int
+) -> None:
     """Compute the gradients of a step, which the last of its passes averages."""
     optimizer.zero_grad()
     for number in range(PASSES):
@@ -168,7 +174,7 @@ def accumulate(model: nn.Module, optimizer: Any, scaler: GradScaler, step: int) 
             scaler.scale(model(step, number)).backward()
 
 
-def _fit(job: VerifyJob, task: Task, model: Any, optimizer: Any) -> Trained:
+def _fit(job: VerifyJob, task: Task, model: Any, optimizer: torch.optim.Optimizer) -> Trained:
     """Take the task's steps, and a last forward pass that sees the final weights."""
     scaler = scaler_for(job, task)
     for step in range(task.steps):

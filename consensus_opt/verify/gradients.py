@@ -35,7 +35,7 @@ _SHAPES = (
 _STEPS = 4
 """DDP rebuilds its buckets after the first step, and ZeRO's exchange overlaps from the second."""
 _MOST_ERROR = {2: 0.5, 4: 0.12, 8: 0.015}
-"""By bits, the largest relative error that is allowed in the sum of all steps' gradients."""
+"""For each number of bits, the largest relative error in the sum of all steps' gradients."""
 
 
 def check(job: VerifyJob, train: Trainer, dtype: torch.dtype, bits: int = 4) -> str:

@@ -28,9 +28,9 @@ from consensus_opt.verify.meeting import Rendezvous, engine_of_launcher, find_la
 from consensus_opt.verify.roll_call import RollCall
 
 COMPILE_SECONDS = 240.0
-"""The time beside the timeout that Triton and DeepSpeed may take to compile at their first use."""
+"""The seconds, on top of the timeout, that Triton and DeepSpeed may take to compile at first."""
 _REPLICA_SIZES = 16, 12, 8, 6, 5, 4, 3, 2, 1
-"""For these, the mean of a worker's gradients is exact even if a GPU multiplies by ``1 / size``."""
+"""The sizes for which a worker's mean gradient is exact, even if a GPU multiplies by 1 / size."""
 _MODULES = {
     "torch": "torch.distributed",
     "deepspeed": "deepspeed",
@@ -47,7 +47,8 @@ class VerifyJob:
         timeout: Seconds after which a training counts as hanging.
         engine: The value of ``--engine``, if it was given.
         world: A transport over all ranks, for the comparisons.
-        control: Another one for the outcomes, which a rank that has raised sends before the others.
+        control: A second transport over all ranks, for the outcomes of checks. It is separate
+            because a rank that has raised sends its outcome while the others still train.
         replica_size: The number of consecutive ranks in a worker.
         connections: The transports and meshes that trainings share, because each communicator of
             NCCL costs time and memory.
@@ -139,7 +140,11 @@ def replica_size_for(nodes: list[str]) -> int:
     if len(sizes) > 1:
         return 1
     (size,) = sizes
-    return next(each for each in _REPLICA_SIZES if size % each == 0 and each < len(nodes))
+    return next(
+        candidate
+        for candidate in _REPLICA_SIZES
+        if size % candidate == 0 and candidate < len(nodes)
+    )
 
 
 def _device() -> torch.device:

@@ -21,10 +21,16 @@ from consensus_opt.verify.ranks import compare_histories
 
 _STEPS = 6
 _CONTROLLED_STEPS = 12
-"""In these, the controller goes from blocking for two bits to overlapped parts of the model."""
+"""Within this many steps, the controller goes from blocking rounds of two bits to overlapped ones.
+
+The overlapped rounds send parts of the model.
+"""
 _LAYERS = 6
 _BLOCKS = 320
-"""The blocks in a layer of all workers together. So a larger job simulates a smaller model."""
+"""The number of blocks in a layer, summed over all workers.
+
+So a larger job simulates a smaller model.
+"""
 _PERIOD = 2
 _PULL = 0.25
 _PUSH = 0.5
@@ -41,12 +47,16 @@ Its kernels may add in another order than the simulation. In rare cases that rou
 the other way, and the signs of that block differ from then on. One block may always differ.
 """
 _LARGEST_FLIP = 2.0
-"""In units of the layer's spread, the farthest that any of its weights is from the workers' mean.
+"""The largest difference that a flipped sign may cause, in units of the layer's spread.
 
-With either sign, a weight stays within the spread.
+The spread is the farthest that any of the layer's weights is from the workers' mean. With either
+sign, a weight stays within the spread.
 """
 _TYPICAL_FLIP = 0.2
-"""The root mean square in those units: most weights of such a block keep their signs."""
+"""The root mean square difference that flipped signs may cause, in units of the spread.
+
+It is small because most weights of such a block keep their signs.
+"""
 
 
 def check(
@@ -127,7 +137,7 @@ def check_simulation(
 ) -> str:
     """Compare stacked workers on this rank's device with the plain reference ``follow``.
 
-    That takes gradients of shape ``(steps, workers, size)``, and yields each step's weights.
+    ``follow`` takes gradients of shape ``(steps, workers, size)``, and yields each step's weights.
     """
     task = Task(method, torch.float32, [(100, 250)], _steps(method), replica_size=1)
     gradients = task.gradients(0, workers)

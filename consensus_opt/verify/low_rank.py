@@ -21,22 +21,23 @@ from consensus_opt.verify.ranks import compare_histories
 _METHOD = controlled_streaming(compress="low_rank", share=0.5)
 _SIDE = 128
 _RANKS = {2: 32, 4: 16}
-"""The rank that this method sends of one square matrix with that side, by the number of workers."""
+"""By the number of workers, the matrix rank that ``_METHOD`` sends of a ``_SIDE``-square matrix."""
 _FLIPPED = 0.25
 """After three steps, a flipped sign has changed less than this share of what the rounds do."""
 _HELD = 0.6
-"""After 16 steps, rounds leave at most this share of the distance that a worker has alone."""
+"""After 16 steps, a worker may have this share of the distance that it would have without rounds.
+"""
 
 
 def check_arithmetic(job: VerifyJob) -> str:
     """Compare the bases and the products of this rank's device with those in int64."""
     random = np.random.RandomState(0)
     shapes = (40, 1100), (40, 77)  # large enough for the device's narrow formats
-    factors = [torch.from_numpy(random.randint(-LEVELS, LEVELS + 1, each)) for each in shapes]
-    values = [torch.from_numpy(random.standard_normal(each)).float() for each in shapes]
-    bases = Bases(*orthonormal([each[None].to(job.device, torch.int8) for each in factors]))
+    factors = [torch.from_numpy(random.randint(-LEVELS, LEVELS + 1, shape)) for shape in shapes]
+    values = [torch.from_numpy(random.standard_normal(shape)).float() for shape in shapes]
+    bases = Bases(*orthonormal([factor[None].to(job.device, torch.int8) for factor in factors]))
     found = torch.zeros(1100, 77, device=job.device)
-    bases.add(torch.cat([each.view(1, -1) for each in values], 1).to(job.device), [found])
+    bases.add(torch.cat([part.view(1, -1) for part in values], 1).to(job.device), [found])
     u, v = map(reference.orthonormal, factors)
     if count := int((found.cpu() != reference.expand(values[0], values[1], u, v)).sum()):
         return f"{count:,} of {found.numel():,} values differ from the products in int64"
@@ -63,7 +64,7 @@ def check(job: VerifyJob, train: Trainer, dtype: torch.dtype = torch.float32) ->
         history = train(job, task).history
     if fault := compare_histories(job, history, job.replica_size):
         return fault
-    if any("references of the compression differ" in str(each.message) for each in caught):
+    if any("references of the compression differ" in str(warning.message) for warning in caught):
         return "the workers' reference copies differ"
     for layer, found in enumerate(history):
         alone = -task.gradients(layer, job.workers).sum(0).flatten(1)

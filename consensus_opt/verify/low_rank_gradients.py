@@ -1,7 +1,9 @@
-"""Checks ``low_rank_gradients()``: the workers are identical, and look ahead in their passes.
+"""Checks ``low_rank_gradients()``: the workers stay identical, and their passes see offsets.
 
-Its factors are matrix products, whose last bits differ between devices, and one flipped code
-changes all later bases. So the weights are compared with an exact all-reduce, within a bound.
+An offset shifts a worker's weights of a matrix for the time of a training pass.
+
+The method's factors are matrix products, whose last bits differ between devices, and one flipped
+code changes all later bases. So the weights are compared with an exact all-reduce, within a bound.
 """
 
 import torch
@@ -15,7 +17,10 @@ from consensus_opt.verify.ranks import compare_histories
 
 _STEPS = 20
 _MOST_ERROR = 0.6
-"""The data are noise, of which about four steps wait in the residuals: sqrt(4 / 20) is 0.45."""
+"""The largest relative error that is allowed.
+
+The data are noise, of which about four steps wait in the residuals: sqrt(4 / 20) is 0.45.
+"""
 
 
 def check(job: VerifyJob, train: Trainer, dtype: torch.dtype = torch.float32) -> str:
@@ -23,10 +28,12 @@ def check(job: VerifyJob, train: Trainer, dtype: torch.dtype = torch.float32) ->
     matrices = [(64 * job.replica_size + 3, 130), (64 * job.replica_size, 16, 3, 3)]
     task = Task(low_rank_gradients(share=1), dtype, [*matrices, (300,)], _STEPS, job.replica_size)
     history = train(job, task).history
-    if fault := compare_histories(job, [each[-1:] for each in history], job.world.size):
+    if fault := compare_histories(job, [seen[-1:] for seen in history], job.world.size):
         return fault
-    in_last_pass = [each[-2] for each in history]
-    sums = job.world.gather(torch.stack([_sum_of_parts(each) for each in in_last_pass]).flatten())
+    in_last_pass = [seen[-2] for seen in history]
+    sums = job.world.gather(
+        torch.stack([_sum_of_parts(weights) for weights in in_last_pass]).flatten()
+    )
     for layer, of_ranks in enumerate(sums.view(job.world.size, len(history), -1).unbind(1)):
         have_offsets = bool((of_ranks != of_ranks[0]).any(0).all())
         if job.workers > 1 and have_offsets != (layer < len(matrices)):

@@ -117,7 +117,7 @@ class Rendezvous:
     def stage(self, task: str, advice: str, busy: float = 0.0) -> Iterator[None]:
         """End the process with status 1 and this advice if the block fails or takes too long.
 
-        The block may work for ``busy`` seconds beside the timeout.
+        The block may work for ``busy`` seconds on top of the timeout.
         """
 
         def fail(cause: str) -> NoReturn:
@@ -187,14 +187,14 @@ class Rendezvous:
 def interface_advice(engine: str, peer: str = "") -> str:
     """Say which interfaces there are, which one is chosen, and how to choose another.
 
-    The suggested one leads to rank 0 or to ``peer``: on rank 0's node, ``MASTER_ADDR`` often
-    resolves to the loopback address.
+    The suggested interface leads to rank 0 or to ``peer``. The peer is needed because on rank 0's
+    node, ``MASTER_ADDR`` often resolves to the loopback address.
     """
     found = {
-        each.address: name
+        entry.address: name
         for name, addresses in psutil.net_if_addrs().items()
-        for each in addresses
-        if each.family == socket.AF_INET and name != "lo"
+        for entry in addresses
+        if entry.family == socket.AF_INET and name != "lo"
     }
     listed = ", ".join(f"{name} ({address})" for address, name in found.items())
     chosen = ", ".join(f"{n}={os.environ[n]}" for n in INTERFACE_VARIABLES if n in os.environ)

@@ -29,7 +29,7 @@ LOSS_SCALE = 256
 """The loss scale with which a training starts, if it has one."""
 CPU = torch.device("cpu")
 _POOL = 1 << 19
-"""The number of random values, of which each gradient is a window of at most a half."""
+"""The number of random values in the pool. Each gradient is a window of at most half of them."""
 _DELAY_CYCLES = 4_000_000
 _DELAY_SECONDS = 0.001
 
@@ -39,7 +39,7 @@ class Task:
     """What to train.
 
     Attributes:
-        dtype: That of the weights and of their gradients.
+        dtype: The dtype of the weights and of their gradients.
         shapes: The shape of each layer's weight.
         replica_size: The number of ranks in a worker.
         inner: Creates the inner optimizer. By default it subtracts the gradient.
@@ -72,7 +72,8 @@ class Task:
 class Data:
     """The gradients of one layer for all ranks and steps, in fp32.
 
-    Under a controller they have a common drift, which keeps its decisions far from its thresholds.
+    For a method with a controller the gradients have a common drift, which keeps the controller's
+    decisions far from its thresholds.
     """
 
     def __init__(self, task: Task, layer: int, device: torch.device) -> None:
@@ -108,9 +109,11 @@ class Data:
         return values * self._scales
 
     def of_ranks(self, first: int, count: int, step: int) -> Tensor:
-        """Return the mean of the gradients that so many consecutive ranks accumulate in a step."""
+        """Return a step's mean gradient over ``count`` consecutive ranks, from ``first`` on."""
         passes = product(range(first, first + count), range(PASSES))
-        return reduce(torch.add, (self.of_pass(rank, step, each) for rank, each in passes)) / count
+        return (
+            reduce(torch.add, (self.of_pass(rank, step, number) for rank, number in passes)) / count
+        )
 
     def of_workers(self, workers: int, step: int) -> Tensor:
         """Return each worker's mean gradient in a step, stacked."""
@@ -192,9 +195,9 @@ class _Layer(nn.Module):
 def simulate(task: Task, workers: int, device: torch.device) -> list[Tensor]:
     """Train stacked workers; return each layer's weights as ``(steps + 1, workers, size)``."""
     data = [task.gradients(layer, workers) for layer in range(len(task.shapes))]
-    zeros = [torch.zeros(workers, *each, dtype=task.dtype, device=device) for each in task.shapes]
-    weights = [nn.Parameter(each) for each in zeros]
-    history = [each.new_zeros(task.steps + 1, *each.shape) for each in zeros]
+    zeros = [torch.zeros(workers, *shape, dtype=task.dtype, device=device) for shape in task.shapes]
+    weights = [nn.Parameter(start) for start in zeros]
+    history = [start.new_zeros(task.steps + 1, *start.shape) for start in zeros]
     transport = StackedTransport(workers)
     optimizer = ConsensusOptimizer(task.inner(weights), task.method, transport=transport)
     for step in range(task.steps):

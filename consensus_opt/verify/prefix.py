@@ -1,7 +1,8 @@
 """Gives this process the patches of ``consensus-opt run``, with the options of a task.
 
-The ranks cannot train in new processes, because these could not join MPI's job or share an
-exclusive GPU. So one process on each node shows only that the command reaches a script.
+The ranks cannot train in new processes, because those could not join MPI's job or share an
+exclusive GPU. So the trainings run in this process. One subprocess on each node shows only that the
+real command reaches a script.
 """
 
 import gc
@@ -24,7 +25,7 @@ from consensus_opt.verify.model import Task
 
 _DYNAMIC = "HOROVOD_DYNAMIC_PROCESS_SETS"
 _COMMAND = "import runpy, sys; runpy.run_path(sys.argv[1])['run'](sys.argv[2:])"
-"""Like the installed command, this does not import torch."""
+"""Starts ``consensus-opt run`` without importing torch, as the installed command does."""
 _SCRIPT = """import os, sys, torch
 {}
 patches = sys.modules.get("consensus_opt.prefix.patches")
@@ -43,7 +44,7 @@ def check_command(job: VerifyJob) -> str:
 
 
 def _try_command(job: VerifyJob, uses_horovod: bool) -> str:
-    """Return what keeps the command's options from a script, if anything does."""
+    """Return why the command's options do not reach a script, or an empty text if they do."""
     start = "import horovod.torch" if uses_horovod else "torch.optim.SGD([torch.zeros(1)])"
     flags = "--method", "auto", "--replica-size", str(job.replica_size)
     script = [sys.executable, "-c", _SCRIPT.format(start, _DYNAMIC)]

@@ -13,7 +13,7 @@ _MOST_NAMES = 8
 
 def ranks_with(text: str, texts: Sequence[str]) -> str:
     """Name the ranks that have sent this text."""
-    ranks = [rank for rank, each in enumerate(texts) if each == text]
+    ranks = [rank for rank, sent in enumerate(texts) if sent == text]
     return "all ranks" if len(ranks) == len(texts) > 1 else name_ranks(ranks)
 
 
@@ -37,7 +37,10 @@ def _first_few(names: list[str]) -> str:
 
 
 def compare_histories(job: VerifyJob, history: list[Tensor], size: int, first: int = 0) -> str:
-    """Require identical weights from step ``first`` on, in blocks of so many ranks; collective."""
+    """Return a fault unless each block of ``size`` ranks has identical weights; collective.
+
+    The steps before ``first`` are not compared.
+    """
     tensors = {
         (f"layer {layer}", step): seen[step]
         for step in range(first, len(history[0]))
@@ -51,7 +54,7 @@ def compare_tensors(job: VerifyJob, tensors: Mapping[tuple[str, int], Tensor], s
 
     The key of a tensor is its name, and the step after which it had these values.
     """
-    own = [zlib.crc32(each.float().numpy().tobytes()) for each in tensors.values()]
+    own = [zlib.crc32(tensor.float().numpy().tobytes()) for tensor in tensors.values()]
     texts = gather_texts(job.world, " ".join(map(str, own)))
     others = "the others" if size == job.world.size else "the rest of their worker"
     for (name, step), *checksums in zip(tensors, *map(str.split, texts), strict=True):
@@ -59,7 +62,7 @@ def compare_tensors(job: VerifyJob, tensors: Mapping[tuple[str, int], Tensor], s
             block = checksums[first : first + size]
             if len(set(block)) > 1:
                 rarest = min(reversed(block), key=block.count)
-                odd = [rank for rank, each in enumerate(block, first) if each == rarest]
+                odd = [rank for rank, checksum in enumerate(block, first) if checksum == rarest]
                 return f"{name} differs between {name_ranks(odd)} and {others} after step {step}"
     return ""
 

@@ -1,7 +1,8 @@
 """Finds the ranks that have died or hang, while the others are blocked in a backend.
 
-A thread of each rank watches a store. When any rank calls the roll, all that still run write how
-far they have come, and all read the answers. So they still agree after the store's host has ended.
+A thread of each rank watches a store. When any rank calls the roll, all ranks that still run write
+how far they have come, and all read the answers. So they agree on the result even if the store's
+host ends afterwards.
 """
 
 import signal
@@ -20,11 +21,11 @@ _POLL_SECONDS = 0.1
 _MOST_SECONDS = 2.0
 """The time in which the ranks have to answer."""
 _LAST_RANK_SECONDS = 0.5
-"""The time that is left to the last one. After SIGTERM, mpirun waits only a second."""
+"""The time that is left for the last missing answer. After SIGTERM, mpirun waits only a second."""
 
 
 class RollCall:
-    """One rank's part in it. Without a store, nobody is found.
+    """One rank's part in a roll call. Without a store, it finds no rank absent or behind.
 
     Attributes:
         progress: Counts the points of the current check that this rank has passed.
@@ -58,7 +59,10 @@ class RollCall:
 
     @property
     def absent(self) -> list[int]:
-        """The ranks that have not answered; if the store has not, rank 0, whose node hosts it."""
+        """The ranks that have not answered.
+
+        If the store itself has not answered, that is rank 0, whose node hosts the store.
+        """
         if self._store is None:
             return []
         if not self._answers:
@@ -73,7 +77,7 @@ class RollCall:
         return ranks if len(ranks) < len(self._answers) else []
 
     @contextmanager
-    def _count_wait(self, original: Any, transport: Transport) -> Iterator[None]:
+    def _count_wait(self, original: Callable[..., Any], transport: Transport) -> Iterator[None]:
         self._open_waits += 1
         try:
             with original(transport):
@@ -106,7 +110,11 @@ class RollCall:
 
 @contextmanager
 def on_sigterm(action: Callable[[], None]) -> Iterator[None]:
-    """Act in another thread: Python runs no handler while the main thread waits in a backend."""
+    """Return a block in which SIGTERM calls ``action`` in another thread.
+
+    A signal handler would not do, because Python runs none while the main thread waits in a
+    backend.
+    """
     reader, writer = socket.socketpair()
     writer.setblocking(False)
 

@@ -41,7 +41,7 @@ _FP32 = torch.float32
 _BF16 = torch.bfloat16
 _OF_ANOTHER_MPI = "was built for another MPI than the launcher's"
 _WHOLE_MODEL = controlled_streaming(share=1, delay=1)
-"""It sends all parts in each step, so its result does not depend on how a job cuts them."""
+"""A method that sends all parts in each step, so its result does not depend on their cuts."""
 
 
 def select(texts: Sequence[str]) -> list[Row]:

@@ -1,7 +1,8 @@
 """Training scripts that do not know this package, for ``consensus-opt run``.
 
 Each has a loss scale, buffers and a checkpoint, as its library's manual shows them. None needs a
-shared file system. Their calls are collective, but see ``may_look_alone``.
+shared file system. Their methods are collective, except for ``evaluate`` and ``export`` of a script
+that has ``may_look_alone``.
 """
 
 import tempfile
@@ -29,7 +30,7 @@ _FULL = dcp.StateDictOptions(full_state_dict=True)
 
 
 class ModelWithBuffers(Model):
-    """Also has the statistics of BatchNorm, which depend on the rank and the step."""
+    """A ``Model`` with the statistics of BatchNorm, which depend on the rank and the step."""
 
     def __init__(self, task: Task, job: VerifyJob) -> None:
         super().__init__(task, job)
@@ -89,18 +90,18 @@ class Script:
 
     def export(self) -> dict[str, Tensor]:
         """Return a copy of the model's state dict."""
-        return {name: each.to(CPU, copy=True) for name, each in self._state_dict().items()}
+        return {name: tensor.to(CPU, copy=True) for name, tensor in self._state_dict().items()}
 
     def _state_dict(self) -> dict[str, Any]:
         return self.model.state_dict()
 
     def save(self) -> Any:
         """Return what ``load`` needs."""
-        return _from_rank_0(self._job, [each.state_dict() for each in self._saved])
+        return _from_rank_0(self._job, [part.state_dict() for part in self._saved])
 
     def load(self, checkpoint: Any) -> None:
-        for each, state in zip(self._saved, checkpoint, strict=True):
-            each.load_state_dict(state)
+        for part, state in zip(self._saved, checkpoint, strict=True):
+            part.load_state_dict(state)
 
     def close(self) -> None:
         """Free what the garbage collector does not."""

@@ -21,10 +21,10 @@ from consensus_opt.verify.ranks import name_hosts, ranks_with
 from consensus_opt.verify.roll_call import on_sigterm
 
 type Check = Callable[[VerifyJob], str]
-"""Returns what is wrong on this rank, or an empty string."""
+"""A check returns what is wrong on this rank, or an empty string."""
 _RAISED = "raised "
 _GRACE = 3.0
-"""Seconds for which the other ranks let the first one that is left report."""
+"""Seconds that a rank waits before its report, so that the lowest rank that is left comes first."""
 _AFTER_ERROR = 10.0
 """Seconds for which a rank that has raised waits for the others, which may be waiting for it."""
 _NAMED_RANKS = re.compile(r"\branks? \[?(\d+(?:, \d+)*)")
@@ -85,7 +85,7 @@ def _suspects(texts: list[str]) -> set[int]:
     faults = {rank: text for rank, text in enumerate(texts) if text}
     causes = {rank: text for rank, text in faults.items() if "PeerError" not in text} or faults
     lists = _NAMED_RANKS.findall(" ".join(causes.values()))
-    named = {int(rank) for each in lists for rank in each.split(", ")}
+    named = {int(rank) for numbers in lists for rank in numbers.split(", ")}
     return named.intersection(range(len(texts))) or set(causes)
 
 
@@ -94,7 +94,7 @@ def _has_raised(texts: list[str]) -> bool:
 
 
 class _Attempt:
-    """One row on this rank. If the ranks cannot agree on its outcome, it ends the process."""
+    """Runs one row on this rank, and ends the process if the ranks cannot agree on its outcome."""
 
     def __init__(self, job: VerifyJob, row: Row, later: Sequence[Row]) -> None:
         self._job = job

@@ -1,8 +1,8 @@
 """Checks a script that trains under ``consensus-opt run``, and knows nothing of it.
 
-With identical workers, the checks of an edited script apply. Local SGD stands for the methods with
-local steps, because each worker's weights follow from the data in a few lines. A training pass has
-to see those, and an evaluation or an export the mean of the latest round.
+With identical workers, the checks of an edited script apply. Local SGD stands for all methods with
+local steps, because a few lines compute each worker's weights from the data. A training pass has to
+see the worker's own weights. An evaluation or an export has to see the mean of the latest round.
 """
 
 from collections.abc import Iterator
@@ -24,7 +24,7 @@ _SHAPES = (48, 256), (33, 257), (4_001,), (16, 8, 3, 3)
 _LR, _MOMENTUM = 0.25, 0.5
 _PERIOD = 4
 _STEPS = 14
-"""The last step has no round, and must average the workers all the same."""
+"""The number of steps. The last one has no round, and must average the workers all the same."""
 _SAVED_STEP = 6
 _OVERFLOW = 9
 _RANK_0_LOOKS = 10
@@ -36,8 +36,8 @@ class _Run(NamedTuple):
 
     Attributes:
         first_step: The number of steps that its checkpoint had taken.
-        trained: The flattened weights in the training pass of each step, from that one on.
-        evaluated: By step, those that an evaluation has seen.
+        trained: The flattened weights in the training pass of each step, from ``first_step`` on.
+        evaluated: By step, the flattened weights that an evaluation has seen.
         exported: By step, the model's state dict at that time.
     """
 
@@ -110,9 +110,11 @@ def _local_sgd(job: VerifyJob, task: Task, kind: type[Script], first_step: int) 
 
 def _compare(job: VerifyJob, task: Task, kind: type[Script], run: _Run) -> str:
     """Return the first fault of a run; collective."""
-    final = {(name, _STEPS): each for name, each in run.exported[_STEPS].items()}
+    final = {(name, _STEPS): tensor for name, tensor in run.exported[_STEPS].items()}
     unequal = compare_tensors(job, final, job.world.size)
-    own = torch.stack([each[job.worker] for each in _local_sgd(job, task, kind, run.first_step)])
+    own = torch.stack(
+        [weights[job.worker] for weights in _local_sgd(job, task, kind, run.first_step)]
+    )
     tolerance = rounding(task.dtype) * float(own.abs().max())
     if fault := difference(run.trained, own[run.first_step : _STEPS], tolerance, run.first_step):
         return f"the worker's weights differ from plain local SGD {fault}"
@@ -121,7 +123,7 @@ def _compare(job: VerifyJob, task: Task, kind: type[Script], run: _Run) -> str:
         if fault := difference(evaluated[None], mean[None], tolerance, step):
             return f"the evaluated model differs from the workers' latest mean {fault}"
         layers = (run.exported[step][f"layers.{n}.weight"] for n in range(len(task.shapes)))
-        exported = torch.cat([each.flatten() for each in layers])
+        exported = torch.cat([layer.flatten() for layer in layers])
         if fault := difference(exported[None], evaluated[None], first_step=step):
             return f"the saved model differs from the evaluated one {fault}"
     return unequal and f"the last step has not averaged the workers: {unequal}"

@@ -15,7 +15,10 @@ from consensus_opt.verify.model import PASSES, Model, Task
 from consensus_opt.verify.prefix import as_under_run
 
 SMALL_BUFFER = 1 << 16
-"""The default allocates gigabytes. With quantized gradients, the adapter chooses."""
+"""A small ``reduce_bucket_size``, because DeepSpeed's default allocates gigabytes.
+
+With quantized gradients it is not needed, because the adapter chooses the size.
+"""
 
 
 def start(job: VerifyJob) -> str:
@@ -58,7 +61,7 @@ def train(
         engine(task.steps, 0)
 
     history = model.history()
-    shards = [_shard(job, each, stage) for each in model.parameters()] if stage else None
+    shards = [_shard(job, p, stage) for p in model.parameters()] if stage else None
     optimizer = consensus_of(engine)
     optimizer.synchronize()
     close(job, optimizer)

@@ -24,7 +24,7 @@ from consensus_opt.worker.log.wording import counted
 type Table = NDArray[Any]
 """Records as a structured array, with the names of ``RoundRecord``'s fields."""
 type Column = NDArray[np.float64]
-"""One of their fields. Without this type, mypy takes a minute for a nested call of NumPy."""
+"""One field of a table. Without this type, mypy takes a minute for a nested call of NumPy."""
 
 _REQUIRED = "step", "round", "exchanges", "bytes_sent", "wait_seconds"
 _NUMBERS = (
@@ -43,7 +43,7 @@ _HOW_TO_RECORD = (
 
 
 class File(NamedTuple):
-    """The records of a file in the order of its lines, and the numbers of lines that are none."""
+    """The records of a file in the order of its lines, and the numbers of the skipped lines."""
 
     name: str
     table: Table
@@ -52,7 +52,7 @@ class File(NamedTuple):
 
 def read_all(given: Sequence[str]) -> tuple[list[File], list[str]]:
     """Return the files with records among paths, folders and patterns, and what was left out."""
-    paths = {path.resolve(): path for each in given for path in _find(each)}
+    paths = {path.resolve(): path for pattern in given for path in _find(pattern)}
     files = []
     unused = []
     for path in paths.values():
@@ -79,16 +79,16 @@ def read_all(given: Sequence[str]) -> tuple[list[File], list[str]]:
 def _find(given: str) -> list[Path]:
     path = Path(given).expanduser()
     matches = [path] if path.exists() else [*map(Path, glob.glob(str(path), recursive=True))]
-    found = [each for each in matches if not each.is_dir()]
+    found = [match for match in matches if not match.is_dir()]
     for folder in filter(Path.is_dir, matches):
-        found += [each for each in folder.rglob("*.jsonl*") if each.is_file()]
+        found += [file for file in folder.rglob("*.jsonl*") if file.is_file()]
     if not found:
         what = "has no *.jsonl file" if matches else "matches no file"
         raise ValueError(
             f"{given} {what}; give files of records, their folder, or a pattern such as "
             f"'rounds-*.jsonl'. {_HOW_TO_RECORD}"
         )
-    return sorted(found, key=lambda each: (len(str(each)), each))  # 2 comes before 10
+    return sorted(found, key=lambda file: (len(str(file)), file))  # 2 comes before 10
 
 
 def read(path: Path) -> File:

@@ -1,4 +1,4 @@
-"""Whether DPPF has pushed a model that underfits, to which its regularization does harm."""
+"""Tells whether DPPF has pushed a model that underfits, which its regularization harms."""
 
 import numpy as np
 
@@ -7,11 +7,11 @@ from consensus_opt.cli.report.words import Finding
 from consensus_opt.worker.log.wording import percent
 
 _UNDERFITS = 0.5
-"""A loss that stays above this share of its start shows that; that of a fitted model nears 0."""
+"""A model underfits if its loss stays above this share of its start; a fitted loss nears 0."""
 _PARTS = 10
-"""The loss is noisy, so it is averaged over each of so many parts of the run."""
+"""The loss is noisy, so the run is cut into this many parts, and it is averaged in each."""
 _NEAR_AN_END = 0.1
-"""The records have to reach within this share of the training to its start and to its end."""
+"""The records have to come within this share of the training's length of its start and its end."""
 _RISK = "The push helps only a model that overfits"
 
 

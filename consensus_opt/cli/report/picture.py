@@ -108,7 +108,7 @@ def _distance(axes: Axes, run: Run) -> None:
 def _shade_phases(axes: Axes, run: Run) -> None:
     """Shade each phase up to the first step of the next, and name each kind once."""
     phases = run.phases
-    edges = [*(each.rounds["step"][0] for each in phases), run.rounds["step"][-1]]
+    edges = [*(phase.rounds["step"][0] for phase in phases), run.rounds["step"][-1]]
     labels = set()
     for phase, (start, end) in zip(phases, pairwise(edges), strict=True):
         label = "with control" if phase.is_controlled else "without control"

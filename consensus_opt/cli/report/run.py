@@ -1,8 +1,9 @@
 """Joins the records of files into one run: a history for each rank, with each round once.
 
-Ranks share no name of their run, as that would take a message. So a *process* is known by the time
-at which it started, and a *launch* is the processes that lived at the same time. A launch that
-begins after round 1 has resumed the one before it, and replaces the rounds that it repeats.
+The ranks share no name for their run, because agreeing on one would take a message. So a *process*
+is known by the time at which it started, and a *launch* is the set of processes that lived at the
+same time. A launch that begins after round 1 has resumed the launch before it, and replaces the
+rounds that it repeats.
 """
 
 import math
@@ -36,7 +37,7 @@ class Run:
 
     Attributes:
         ranks: The history of each rank by its label: "rank 0", or for older records their file.
-        rounds: Each round once, as the first of the ranks that have it saw it.
+        rounds: One record for each round, taken from the first rank that has recorded it.
         resumes: The first steps of the launches that resumed it.
         notes: What was left out or replaced.
     """
@@ -63,7 +64,10 @@ class Run:
 
     @property
     def method_changes(self) -> Table:
-        """The first record of each later method; after a resume, one repeats its method."""
+        """The first record of each method after the first.
+
+        A resume marks its method as new again, which does not count as a change.
+        """
         marked = self.rounds[self.rounds["new_method"] != ""]
         earlier = np.concatenate([[""], marked["new_method"][:-1]])[: len(marked)]
         is_new = (marked["new_method"] != earlier) & (marked["round"] > self.rounds["round"][0])
@@ -91,7 +95,11 @@ class Run:
 
     @property
     def last_step(self) -> float:
-        """The step of the last round; one that is made ahead of its step can outlast the run."""
+        """The step of the last round.
+
+        A round that is made ahead of its step may name the step after the end of training, which is
+        corrected here.
+        """
         step = self.rounds["step"][-1]
         total = self.rounds["total_steps"][-1]
         return float(step - (step == total + 1))
@@ -123,12 +131,12 @@ def join(files: Sequence[File]) -> Run:
     notes: list[str] = []
     runs: list[list[list[_Process]]] = []  # the launches of each
     for launch in _launches([*_processes(files)]):
-        if not runs or min(each.table["round"][0] for each in launch) <= 1:
+        if not runs or min(process.table["round"][0] for process in launch) <= 1:
             runs.append([])
         runs[-1].append(launch)
     *earlier, launches = runs
-    names = {each.file for each in chain(*launches)}
-    stale = [[each for each in chain(*run) if each.file not in names] for run in earlier]
+    names = {process.file for process in chain(*launches)}
+    stale = [[process for process in chain(*run) if process.file not in names] for run in earlier]
     if others := [*filter(None, stale)]:
         raise _mixed([*others, [*chain(*launches)]])
     if earlier:
@@ -165,30 +173,33 @@ def _launches(processes: list[_Process]) -> list[list[_Process]]:
     launches: list[list[_Process]] = []
     ended = -math.inf
     ranks = set[float]()
-    for each in sorted(processes, key=lambda process: process.started):
-        rank, workers = each.table["rank"][0], each.table["workers"][0]
+    for process in sorted(processes, key=lambda process: process.started):
+        rank, workers = process.table["rank"][0], process.table["workers"][0]
         is_peer = launches and rank not in ranks and not math.isnan(rank)
         is_peer = is_peer and workers == launches[-1][0].table["workers"][0]
-        if not launches or each.started > ended + _CLOCK_SKEW * bool(is_peer):
+        if not launches or process.started > ended + _CLOCK_SKEW * bool(is_peer):
             launches.append([])
             ranks = set()
-        launches[-1].append(each)
-        ended = max(ended, each.ended)
+        launches[-1].append(process)
+        ended = max(ended, process.ended)
         ranks.add(rank)
     return launches
 
 
 def _agreeing(launch: list[_Process]) -> list[list[_Process]]:
-    """Group processes that may be ranks of one job; each is compared with a group's longest."""
+    """Group the processes that may be ranks of one job.
+
+    Each process is compared with the member of a group that has the most records.
+    """
     groups: list[list[_Process]] = []
-    for each in sorted(launch, key=lambda process: -len(process.table)):
+    for process in sorted(launch, key=lambda process: -len(process.table)):
         for group in groups:
-            twins = [other for other in group if other.table["rank"][0] == each.table["rank"][0]]
-            if all(_agree(each.table, other.table) for other in (group[0], *twins)):
-                group.append(each)
+            twins = [other for other in group if other.table["rank"][0] == process.table["rank"][0]]
+            if all(_agree(process.table, other.table) for other in (group[0], *twins)):
+                group.append(process)
                 break
         else:
-            groups.append([each])
+            groups.append([process])
     return groups
 
 
@@ -203,7 +214,7 @@ def _agree(one: Table, other: Table) -> bool:
 
 
 def _mixed(runs: list[list[_Process]]) -> ValueError:
-    texts = [listed(sorted({each.file for each in run}), 3) for run in runs]
+    texts = [listed(sorted({process.file for process in run}), 3) for run in runs]
     return ValueError(
         f"the records are of {len(runs)} runs: {'; '.join(texts[-4:])}; give the files of one, and "
         "let each run and each optimizer write a file of its own"
@@ -215,13 +226,13 @@ def _stitched(launches: list[list[_Process]], notes: list[str]) -> Run:
     resumes = list[float]()
     repeated = 0
     for launch in launches:
-        first = min((each.table[0] for each in launch), key=lambda record: record["round"])
+        first = min((process.table[0] for process in launch), key=lambda record: record["round"])
         if parts:
             resumes.append(first["step"])
             repeated += max(0, max(table["round"][-1] for _, table in parts) + 1 - first["round"])
         parts = [(name, table[table["round"] < first["round"]]) for name, table in parts]
         parts = [part for part in parts if len(part[1])]
-        parts += [(each.file, each.table) for each in launch]
+        parts += [(process.file, process.table) for process in launch]
     if resumes:
         where = listed([f"{step:,.0f}" for step in resumes])
         again = f", and repeat {counted(repeated, 'round')}; the later records count"
@@ -248,7 +259,10 @@ def _pool_step_times(rounds: Table, tables: list[Table]) -> None:
 
 
 def _by_rank(parts: list[tuple[str, Table]]) -> dict[str, Table]:
-    """Sort records by their rank; older ones take that of the newer ones in their file."""
+    """Group the records by their rank.
+
+    Records of older releases have no rank, and take that of the newer records in their file.
+    """
     rank_of = {name: table["rank"][0] for name, table in parts}
     labelled = defaultdict[str, list[Table]](list)
     for name, table in parts:

@@ -37,16 +37,18 @@ def report(run: Run, notes: list[str]) -> str:
     """Return the whole text; ``notes`` are those about the files."""
     latest = run.since_last_change()
     found = [_distance(latest), traffic(run), *fit.findings(run), *waiting.findings(run)]
-    advice = [each.advice for each in found if each.advice]
+    advice = [finding.advice for finding in found if finding.advice]
     decisions = [("Decision", str(line)) for line in run.rounds["decision"] if line]
     notes = [*_changes(run), *notes, *run.notes]
     blocks = [
         [("Run", _summary(run)), *(("Note", note) for note in notes)],
         decisions,
-        [(each.topic, each.text) for each in found],
-        [("Change", each) for each in advice or ["These figures suggest no change."]],
+        [(finding.topic, finding.text) for finding in found],
+        [("Change", line) for line in advice or ["These figures suggest no change."]],
     ]
-    return "\n\n".join("\n".join(_paragraph(*each) for each in block) for block in blocks if block)
+    return "\n\n".join(
+        "\n".join(_paragraph(*entry) for entry in block) for block in blocks if block
+    )
 
 
 def _paragraph(topic: str, text: str) -> str:
@@ -70,11 +72,13 @@ def _summary(run: Run) -> str:
 
 def _changes(run: Run) -> Iterator[str]:
     if len(methods := run.method_changes):
-        each = [f"to {change['new_method']} by step {change['step']:,.0f}" for change in methods]
-        yield f"The job began with {run.rounds['method'][0]}, and changed {listed(each)}."
+        phrases = [f"to {change['new_method']} by step {change['step']:,.0f}" for change in methods]
+        yield f"The job began with {run.rounds['method'][0]}, and changed {listed(phrases)}."
     if len(workers := run.changes):
-        each = [f"to {change['workers']:,.0f} at step {change['step']:,.0f}" for change in workers]
-        yield f"The number of workers changed {listed(each)}. Each change renumbers the ranks."
+        phrases = [
+            f"to {change['workers']:,.0f} at step {change['step']:,.0f}" for change in workers
+        ]
+        yield f"The number of workers changed {listed(phrases)}. Each change renumbers the ranks."
     if len(methods) or len(workers):
         yield "The distance and the straggler below are those since the last change."
 

@@ -1,7 +1,8 @@
 """How long the ranks waited, and for what: a straggler, the script, or the exchanges.
 
-These call for different changes. A straggler waits for nobody, so its waiting is that for the
-exchanges; without its records, the difference of the step times is subtracted from another rank's.
+These causes call for different changes. A straggler waits for no other rank, so all its waiting is
+for the exchanges. Without the straggler's records, the time for the exchanges is estimated as
+another rank's waiting minus the difference of the step times.
 """
 
 import math
@@ -63,7 +64,10 @@ def findings(run: Run) -> list[Finding]:
 
 
 def _of_ranks(tables: dict[str, Table]) -> str:
-    """Give the extremes, and the share of rank 0, which is that of the log's summary."""
+    """Describe the least and the most waiting of any rank, and that of rank 0.
+
+    The share of rank 0 is the one that the log's summary shows.
+    """
     shares = {label: _share(table) for label, table in tables.items()}
     least, *others = sorted(shares, key=shares.__getitem__)
     text = f"Waiting took {percent(shares[least])} of the time on {least}"
@@ -74,7 +78,7 @@ def _of_ranks(tables: dict[str, Table]) -> str:
 
 
 def _since_restart(run: Run) -> str:
-    """Give the share that the last log has, which knows nothing of earlier launches."""
+    """Describe the waiting since the last restart, which is all that the latest log covers."""
     table = run.ranks.get(_LOGGING_RANK)
     if not run.resumes or table is None:
         return ""
@@ -128,7 +132,7 @@ def _writers(table: Table) -> Column:
 
 
 def _for_exchanges(run: Run, slow: Collection[int]) -> float:
-    """Return the share of the time in waiting that uneven step times do not explain."""
+    """Return the share of the time spent in waiting that uneven step times do not explain."""
     of_stragglers = [table for table in run.ranks.values() if is_of_any(table, slow)]
     shares = []
     for table in of_stragglers or run.ranks.values():

@@ -16,7 +16,7 @@ def printable(text: str) -> str:
     """Spell out the characters that could steer a terminal, as Python's literals do."""
     if text.isprintable():
         return text
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
 
 
 def listed(items: Sequence[str], most: int = 4) -> str:
