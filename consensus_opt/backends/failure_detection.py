@@ -161,7 +161,7 @@ def failure(
     statuses = {transport.rank: _status(cause)} if liveness is None else {**liveness.statuses}
     causes = advice(
         "if a rank has fewer batches or stops earlier, write 'with optimizer.join():' around the "
-        "loop (under quantized_gradients(), use the join() of DDP or of Horovod); and call "
+        "loop (with identical workers, use the join() of DDP or of Horovod); and call "
         "eval(), averaged() and checkpoint.save() on all ranks, outside 'if rank == 0'",
         f"all ranks need equally many batches. {DIVERGING_RANKS}",
     )

@@ -1,4 +1,4 @@
-"""Rejects the jobs in which ``quantized_gradients()`` cannot work."""
+"""Rejects the jobs in which the methods with identical workers cannot work."""
 
 import os
 
@@ -14,7 +14,7 @@ def check_fixed_size() -> None:
     if os.environ.get(STORE) or is_horovods:
         raise ValueError(
             advice(
-                "this job is elastic, and quantized_gradients() needs the same ranks in every "
+                "this job is elastic, and the method needs the same ranks in every "
                 "backward pass; write controlled_streaming(), or start a job of fixed size",
                 f"{STORE} is set, so this job is elastic, and consensus-opt run needs a job of "
                 "fixed size",
@@ -30,7 +30,7 @@ def check_job(transport: Transport, shards: Transport | None, engine_reduces: bo
     check_fixed_size()
     if shards is not None and shards.size > 1 and not engine_reduces:
         raise ValueError(
-            f"shards= spans {shards.size} ranks, and quantized_gradients() gets the gradients of a "
+            f"shards= spans {shards.size} ranks, and the method gets the gradients of a "
             "sharded model only from fsdp.consensus() or DeepSpeed; use one of them, or write "
             "controlled_streaming()"
         )
@@ -38,6 +38,6 @@ def check_job(transport: Transport, shards: Transport | None, engine_reduces: bo
     sends_messages = across.size > 1 and not across.batch
     if len(inside) > 1 or (sends_messages and not isinstance(across, PointToPoint)):
         raise TypeError(
-            f"transport is {transport!r}, and quantized_gradients() needs point-to-point messages "
+            f"transport is {transport!r}, and the method needs point-to-point messages "
             "between the nodes; leave transport= out, or derive its class from PointToPoint"
         )

@@ -219,7 +219,7 @@ class Coordinator:
         if self._awaited is Call.JOIN:
             how = advice(
                 "with replica_size, give the ranks of a worker equally many steps, and write 'with "
-                "optimizer.join():' around the loop. Under quantized_gradients(), leave "
+                "optimizer.join():' around the loop. With identical workers, leave "
                 'transport="horovod" out, or give all ranks of the job equally many steps',
                 "write --replica-size 1, or leave --method out",
             )

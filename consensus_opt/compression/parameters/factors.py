@@ -26,7 +26,10 @@ LEVELS = 127
 MAX_RANK = 512
 """Up to this rank, the sum of twice as many products of two levels is exact in fp32."""
 DITHER = 4
-"""Set: random signs of 3 % of the levels fill empty vectors of a basis, and separate equal ones."""
+"""Random signs of 3 % of the levels fill empty vectors of a basis, and separate equal ones.
+
+This value is not tuned.
+"""
 GAINS = 1.688, 1.621, 1.467, 1.223, 1.041
 """Newton-Schulz iterations with these gains take all singular values from 0.05 on above 0.997."""
 _ONE = 2.0**20

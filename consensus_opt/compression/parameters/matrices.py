@@ -18,13 +18,25 @@ from consensus_opt.transports.tensors import in_memory_order
 from consensus_opt.transports.transport import Transport
 
 MIN_SIDE = 32
-"""Set: in a narrower matrix, rank 1 already takes the bytes of most overlapped steps."""
+"""In a narrower matrix, rank 1 already takes the bytes of most overlapped steps.
+
+This value is not tuned.
+"""
 MAX_SHARE = 0.5
-"""Set: a round with more than this share of the bytes of all signs sends the signs themselves."""
+"""A round with more than this share of the bytes of all signs sends the signs themselves.
+
+This value is not tuned.
+"""
 MAX_OTHERS = 0.25
-"""Set: a model with a larger share outside its matrices sends signs, and needs no copy of those."""
+"""A model with a larger share outside its matrices sends signs, and needs no copy of those.
+
+This value is not tuned.
+"""
 OTHERS_BUDGET = 8
-"""Set: the other values are sent more often than in turn, in up to an eighth of a round's bytes."""
+"""The other values are sent more often than in turn, in up to an eighth of a round's bytes.
+
+This value is not tuned.
+"""
 _MARKED: Any = WeakIdKeyDictionary()
 """The matrices in each flat tensor. An attribute of the tensor would end up in checkpoints."""
 

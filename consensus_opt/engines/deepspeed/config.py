@@ -211,12 +211,10 @@ def check_quantized(config: Mapping[str, Any], model: nn.Module, method: Method)
         raise _not_identical(method.name, "MoE layers", "use a dense model")
 
 
-def check_exchange(
-    config: Mapping[str, Any], model: nn.Module, name: str = "quantized_gradients"
-) -> None:
+def check_exchange(config: Mapping[str, Any], model: nn.Module, name: str | None = None) -> None:
     """Raise ``ValueError`` for gradients that identical workers cannot exchange.
 
-    ``name`` is the name of the method, for the error message.
+    ``name`` is the name of the method for the error message, if the caller knows it.
     """
     stage = zero_stage(config)
     tables = (
@@ -234,9 +232,12 @@ def check_exchange(
         raise _not_identical(name, given, 'write "stage": 2')
 
 
-def _not_identical(name: str, given: str, instead: str, with_streaming: str = "") -> ValueError:
+def _not_identical(
+    name: str | None, given: str, instead: str, with_streaming: str = ""
+) -> ValueError:
+    method = "a method with identical workers" if name is None else _method(name)
     return ValueError(
-        f"{_method(name)} cannot be combined with {given}; {instead}, or write "
+        f"{method} cannot be combined with {given}; {instead}, or write "
         f"{_method('controlled_streaming')}{with_streaming}"
     )
 

@@ -112,7 +112,7 @@ class ShardAverager(HookedAverager):
             factor = group.gradient_divide_factor
             if factor is not None and not is_rescaled:
                 raise ValueError(
-                    f"FSDP's gradient divide factor is {factor}, and quantized_gradients() applies "
+                    f"FSDP's gradient divide factor is {factor}, and the method applies "
                     "it in FSDP's all-reduce hook, which has been replaced; call "
                     "set_all_reduce_hook() before fsdp.consensus()"
                 )
@@ -198,6 +198,6 @@ def _check_devices(parameters: list[Any]) -> None:
         wanted = parameter.device_mesh.device_type
         if parameter.is_floating_point() and device != wanted:
             raise ValueError(
-                f"a parameter is on {device}, and quantized_gradients() needs it on the mesh's "
+                f"a parameter is on {device}, and the method needs it on the mesh's "
                 f"device, {wanted}; leave offload_policy= out, or write controlled_streaming()"
             )

@@ -38,7 +38,7 @@ def rules_of(method: Method) -> Rules:
     """Return the rules of the method with which a job begins."""
     if method.keeps_workers_identical:
         return Rules(
-            reason="is for Horovod's all-reduce, and quantized_gradients() takes a mean of its own",
+            reason="is for Horovod's all-reduce, and the method takes a mean of its own",
             advice=", because the method compresses the gradients",
             compressions=(hvd.Compression.none, hvd.Compression.fp16),
             takes_predivide_factor=True,

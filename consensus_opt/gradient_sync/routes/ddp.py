@@ -141,7 +141,7 @@ class DDPRoute(Route):
         if outside := [name for name, p in shared if p.requires_grad and id(p) not in inside]:
             raise ValueError(
                 f"{len(outside)} parameters, such as {outside[0]!r}, train outside of "
-                "DistributedDataParallel, where quantized_gradients() would not average them; at "
+                "DistributedDataParallel, where the method would not average them; at "
                 "the start, put DDP around all parameters of the optimizer"
             )
 
@@ -163,19 +163,19 @@ class DDPRoute(Route):
         can_widen = may_widen and spans_worker and self._ranks == dist.get_world_size()
         if ranks != self._ranks and not can_widen:
             raise ValueError(
-                f"DistributedDataParallel spans {ranks} ranks, and quantized_gradients() averages "
+                f"DistributedDataParallel spans {ranks} ranks, and the method averages "
                 f"over {self._ranks}; give DDP and the optimizer the same ranks, as by leaving out "
                 "process_group= and transport="
             )
         if getattr(found, "_use_python_reducer", False):
             raise ValueError(
-                'torch._dynamo.config.optimize_ddp is "python_reducer", and quantized_gradients() '
+                'torch._dynamo.config.optimize_ddp is "python_reducer", and the method '
                 "needs the buckets of DDP's own reducer; leave that setting at its default, True"
             )
         if has_scripts_hook(found):
             raise RuntimeError(
                 "DistributedDataParallel has a communication hook already, and takes only one; "
-                "leave register_comm_hook() out, because quantized_gradients() compresses the "
+                "leave register_comm_hook() out, because the method compresses the "
                 "gradients"
             )
 
@@ -242,7 +242,7 @@ class DDPRoute(Route):
         if self._exchange is not None and self._began_across:
             raise ValueError(
                 "no DistributedDataParallel holds the optimizer's parameters in its first step; "
-                "under torch.distributed, quantized_gradients() sends the gradients from DDP's "
+                "under torch.distributed, the method sends the gradients from DDP's "
                 "communication hook; write model=DDP(model)"
             )
         if self._group is not None:

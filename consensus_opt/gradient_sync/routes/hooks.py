@@ -82,7 +82,7 @@ class HookRoute(Route):
         is_split = isinstance(transport, ReplicaTransport) and transport.world is not None
         if not (is_split or isinstance(transport, BackendTransport)):
             raise TypeError(
-                f"transport is {transport!r}, and quantized_gradients() has to reach all ranks of "
+                f"transport is {transport!r}, and the method has to reach all ranks of "
                 'the job; leave transport= out, and write replica_size="node"'
             )
         transport.levels()[-1].check_hooks(self._is_on_gpus)
