@@ -1,8 +1,9 @@
 """Train a PyTorch model on several nodes over a slow network.
 
-:class:`ConsensusOptimizer` wraps an optimizer with a *method*. Under ``quantized_gradients()`` the
-workers stay identical, and send gradients in 2, 4 or 8 bits. Under ``controlled_streaming()``,
-``consensus_control()``, ``dppf()`` and the others they take local steps, and average their models.
+:class:`ConsensusOptimizer` wraps an optimizer with a *method*. Under ``auto()`` the workers stay
+identical, and send their gradients exactly, as ``quantized_gradients()`` or as
+``low_rank_gradients()``. Under ``controlled_streaming()``, ``consensus_control()``, ``dppf()`` and
+the others they take local steps, and average their models.
 """
 
 from consensus_opt import checkpoint, sharpness, simulation, valley

@@ -22,16 +22,17 @@ These words are used throughout the package:
 
 A bucket takes this way from the backward pass to the wire:
 
-1. ``hook`` or ``routes/`` gives DDP a communication hook. It calls ``ddp.BucketHook.average``,
-   which names the gradients in the bucket. Under Horovod, MPI, FSDP and DeepSpeed, ``buckets``
-   collects the gradients instead.
+1. DDP calls its communication hook: the one in ``hook`` if the script has registered it, and else
+   that of ``backends/ddp_hook.py``. Both call ``ddp.BucketHook.average``, which names the gradients
+   in the bucket. Under Horovod, MPI, FSDP and DeepSpeed, ``buckets`` collects them instead.
 2. ``exchange.Exchange.start`` starts the bucket, and owns the residuals. The subclass in
    ``low_rank/`` first replaces matrices by their factors. The subclass in ``auto/`` chooses between
    exact, 4-bit and low-rank messages.
 3. ``messages`` encodes, sends, averages and decodes the bucket; ``exact`` all-reduces it instead.
 4. ``stages`` has the threads and streams that do so while the backward pass goes on.
-5. The hook of the last bucket waits for all buckets. ``Exchange.end_pass`` then makes the decisions
-   for the next pass.
+5. The hook of the last bucket waits for all buckets, and DDP copies their means to ``.grad``. That
+   hook also waits for a small header in ``comparison``. It then calls ``Exchange.end_pass``, which
+   prepares the next pass.
 
 The other modules support these steps:
 

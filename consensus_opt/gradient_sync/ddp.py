@@ -84,7 +84,7 @@ class BucketHook:
         has_data = is_in_backward() or not ddp._join_config.enable
         compared = self._comparison.start(averaged, has_data)
         self._finish()
-        compared.wait()
+        compared.wait()  # this also calls Exchange.end_pass, which prepares the next pass
         if decision := self._synced_layers.end_pass(ddp, self.exchange.place.ranks):
             self.exchange.say(decision)
 

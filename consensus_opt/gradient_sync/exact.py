@@ -18,7 +18,7 @@ from consensus_opt.transports.transport import Done, Pending, Transport, arithme
 class ExactMessages:
     """Takes the place of ``BucketMessages``: each rank of a node all-reduces one shard."""
 
-    sums = None
+    sums: Tensor | None = None
 
     @torch.inference_mode(False)  # other threads write to the messages
     def __init__(self, flat: Tensor, place: Place) -> None:

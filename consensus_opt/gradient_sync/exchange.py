@@ -22,7 +22,7 @@ from torch import Tensor
 from consensus_opt.gradient_sync.checker import Checker
 from consensus_opt.gradient_sync.exact import ExactMessages
 from consensus_opt.gradient_sync.layout import Gradient, Layout, Place
-from consensus_opt.gradient_sync.messages import BucketMessages
+from consensus_opt.gradient_sync.messages import BucketMessages, Messages
 from consensus_opt.gradient_sync.resharding import Resharding
 from consensus_opt.gradient_sync.residuals import ErrorFeedback, Residuals, refuse_capture
 from consensus_opt.gradient_sync.stages import Stages
@@ -34,7 +34,6 @@ from consensus_opt.transports.point_to_point import PointToPoint
 from consensus_opt.transports.tensors import is_capturing, without_autocast
 from consensus_opt.transports.transport import Done, Pending, SoloTransport, Then, Transport
 
-type Messages = BucketMessages | ExactMessages
 _STAGES: WeakKeyDictionary[Transport, Stages] = WeakKeyDictionary()
 """The stages of each transport, which all exchanges on that transport share.
 
@@ -167,42 +166,45 @@ class Exchange:
             reduced = self.inside.start_mean(flat, flat)
         if place.workers == 1:
             return reduced
-        bucket = self._prepare(flat, tuple(gradients), parameters)
+        messages = self._prepare(flat, tuple(gradients), parameters)
         if is_capturing(flat.device):
-            self._opened().first.keep_for_replays(bucket)
-            self._captured[gradients[0].name] = bucket
+            self._opened().first.keep_for_replays(messages)
+            self._captured[gradients[0].name] = messages
         else:
-            self._count(bucket)
+            self._count(messages)
         if place.worker is None:  # stacked workers send nothing
-            bucket.simulate()
+            messages.simulate()
             return Done()
         stages = self._opened()
-        send = partial(bucket.send, reduced, stages.outgoing)
-        receive = partial(bucket.receive, stages.second)
+        send = partial(messages.send, reduced, stages.outgoing)
+        receive = partial(messages.receive, stages.second)
         start = partial(stages.start, send, receive, flat.device)
-        if self._suits_ring(flat, stages.first):
+        if self._suits_ring(messages, stages.first):
             start = partial(stages.first.start_mean, flat, flat)
-        vote: Pending = Done()  # on whether loaded residuals have to move between ranks
         with self._failing_together():
-            if isinstance(bucket, BucketMessages):
-                layout = bucket.layout
-                vote = self._resharding.start(layout, self._residuals, self.inside, self.across)
+            resharded = self._reshard_loaded_residuals(messages)
             pending = start()
-        return Then(Done(), partial(self._finish, Then(vote, pending.wait), bucket))
+        return Then(Done(), partial(self._finish, Then(resharded, pending.wait), messages))
 
-    def _suits_ring(self, flat: Tensor, across: PointToPoint) -> bool:
+    def _reshard_loaded_residuals(self, messages: Messages) -> Pending:
+        """After a load, move the residuals that an earlier release has cut differently."""
+        if not isinstance(messages, BucketMessages):
+            return Done()
+        return self._resharding.start(messages.layout, self._residuals, self.inside, self.across)
+
+    def _suits_ring(self, messages: Messages, across: PointToPoint) -> bool:
         """Tell whether gloo's own all-reduce can average this bucket, which costs the host less.
 
         It can in an exact exchange between two ranks, because a sum of two values does not depend
         on their order. Half precision is excluded, because it would be sent as fp32.
         """
-        is_exact_pair = self.is_exact and self.ranks == 2
-        return is_exact_pair and across.announces_receives and flat.itemsize >= 4
+        is_exact_pair = type(messages) is ExactMessages and self.ranks == 2
+        return is_exact_pair and across.announces_receives and messages.flat.itemsize >= 4
 
     def _prepare(
         self, flat: Tensor, gradients: tuple[Gradient, ...], parameters: Sequence[Tensor]
     ) -> Messages:
-        """Return the messages that average a bucket."""
+        """Return the messages that average a bucket. The subclass of a codec overrides this."""
         if self.is_exact:
             return ExactMessages(flat, self.place)
         layout = self._layout(gradients, flat.device)
@@ -229,18 +231,18 @@ class Exchange:
             return earlier.sums.zero_()
         return torch.zeros(2, dtype=torch.float64, device=layout.device)
 
-    def _count(self, bucket: Messages) -> None:
+    def _count(self, messages: Messages) -> None:
         """Add a bucket to the counters from which the record of a step is made."""
         self.count += 1
-        self.bytes_sent += bucket.bytes_sent
-        self.plain_bytes += 2 * (self.place.workers - 1) * bucket.plain_bytes // self.ranks
-        if self.sums is not None and bucket.sums is not None:
-            self.sums.append(bucket.sums)
+        self.bytes_sent += messages.bytes_sent
+        self.plain_bytes += 2 * (self.place.workers - 1) * messages.plain_bytes // self.ranks
+        if self.sums is not None and messages.sums is not None:
+            self.sums.append(messages.sums)
 
     def count_replay(self) -> None:
         """Count the buckets that a CUDA graph has captured, if there are any."""
-        for bucket in self._captured.values():
-            self._count(bucket)
+        for messages in self._captured.values():
+            self._count(messages)
 
     def _layout(self, gradients: tuple[Gradient, ...], device: torch.device) -> Layout:
         """Return the layout of a bucket, which is cached until its gradients are regrouped."""
@@ -254,12 +256,12 @@ class Exchange:
 
     @torch.no_grad()
     @without_autocast()
-    def _finish(self, pending: Pending, bucket: Messages) -> None:
+    def _finish(self, pending: Pending, messages: Messages) -> None:
         """Wait for the messages of a bucket, and give all ranks of the node the whole mean."""
-        with self.waiting(bucket.flat.device):
+        with self.waiting(messages.flat.device):
             pending.wait()
             if self.place.ranks > 1:  # only the training thread may call the node's NCCL
-                bucket.decode_shards(self.inside)
+                messages.decode_shards(self.inside)
 
     def look_ahead(self) -> AbstractContextManager[None]:
         """Return a context manager inside which stacked workers must compute their gradients.
@@ -272,7 +274,11 @@ class Exchange:
         """Let a subclass prepare the next pass, after all buckets are finished; collective."""
 
     def figures(self) -> dict[str, Any]:
-        """Return the fields of a step's record that only this kind of exchange has."""
+        """Return fields for the record of a step.
+
+        They are added to those that ``records`` computes for the quantizer, or replace them, as
+        ``bits`` has to for another codec.
+        """
         return {}
 
     def say(self, text: str, level: int = logging.INFO) -> None:

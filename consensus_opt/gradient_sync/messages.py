@@ -5,6 +5,7 @@ ranks ``decode_shards``. ``layout`` explains the words shard, slice and owner.
 """
 
 from dataclasses import dataclass
+from typing import Protocol
 
 import torch
 from torch import Tensor
@@ -14,6 +15,45 @@ from consensus_opt.gradient_sync.layout import Layout, Place
 from consensus_opt.gradient_sync.residuals import ErrorFeedback, Residuals
 from consensus_opt.transports.point_to_point import AllToAll
 from consensus_opt.transports.transport import Done, Pending, Then, Transport
+
+
+class Messages(Protocol):
+    """What an ``Exchange`` needs of a codec, to average one bucket between the nodes.
+
+    All ranks have to end with the same bits. So a node computes the mean from what it has sent, and
+    not from its own values before they were rounded.
+
+    Attributes:
+        flat: The values that cross the link, before they are encoded.
+        sums: The squared norms of the error and of the gradients; None if it measures none.
+        bytes_sent: The payload that this process sends to other nodes.
+    """
+
+    flat: Tensor
+    sums: Tensor | None
+    bytes_sent: int
+
+    @property
+    def plain_bytes(self) -> int:
+        """The size of the gradients before they are compressed."""
+
+    def send(self, reduced: Pending, across: AllToAll) -> Pending:
+        """Encode this rank's shard of the bucket, and start to send it.
+
+        Read the bucket only after ``reduced.wait()``, because the node is still averaging it.
+        """
+
+    def receive(self, across: AllToAll, sent: Pending) -> Pending:
+        """Wait for what ``send`` has started, and start a second exchange if one is needed.
+
+        If the node has one rank, the bucket has to hold the mean once the result is waited for.
+        """
+
+    def decode_shards(self, inside: Transport) -> None:
+        """Write the mean of all shards to the bucket; only nodes of several ranks call this."""
+
+    def simulate(self) -> None:
+        """Do the work of all workers without a message; the bucket has a row for each."""
 
 
 @dataclass(eq=False)

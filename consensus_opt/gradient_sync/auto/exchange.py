@@ -27,10 +27,11 @@ from consensus_opt.gradient_sync.auto.candidates import (
 )
 from consensus_opt.gradient_sync.auto.choice import Chooser, Probed
 from consensus_opt.gradient_sync.checker import PassTimes
-from consensus_opt.gradient_sync.exchange import Exchange, Messages
+from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.layout import Gradient
 from consensus_opt.gradient_sync.link import probe_of
 from consensus_opt.gradient_sync.low_rank.exchange import LowRankExchange
+from consensus_opt.gradient_sync.messages import Messages
 from consensus_opt.methods.auto import Auto
 from consensus_opt.methods.description.calls import as_call
 from consensus_opt.methods.low_rank import LowRank

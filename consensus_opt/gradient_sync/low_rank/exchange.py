@@ -17,14 +17,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from consensus_opt.gradient_sync.exchange import Exchange, Messages
+from consensus_opt.gradient_sync.exchange import Exchange
 from consensus_opt.gradient_sync.layout import Gradient
 from consensus_opt.gradient_sync.low_rank.control import BITS, VALUE_BYTES, Control, whole_bytes
 from consensus_opt.gradient_sync.low_rank.decisions import Decisions, Surroundings
 from consensus_opt.gradient_sync.low_rank.group import Group, Member
 from consensus_opt.gradient_sync.low_rank.messages import FactorMessages, Plan, ranks_of
 from consensus_opt.gradient_sync.low_rank.passes import Passes
-from consensus_opt.gradient_sync.messages import BucketMessages
+from consensus_opt.gradient_sync.messages import BucketMessages, Messages
 from consensus_opt.gradient_sync.residuals import ErrorFeedback, Residuals
 from consensus_opt.gradient_sync.storage import Offset
 from consensus_opt.methods.low_rank import LowRank
@@ -68,11 +68,11 @@ class LowRankExchange(Exchange):
 
     # ------------------------------------------------------------------ a bucket
 
-    def _count(self, bucket: Messages) -> None:
-        super()._count(bucket)
-        whole = bucket.bucket if isinstance(bucket, FactorMessages) else bucket.flat
+    def _count(self, messages: Messages) -> None:
+        super()._count(messages)
+        whole = messages.bucket if isinstance(messages, FactorMessages) else messages.flat
         self._values_exchanged += whole.numel()
-        self._values_sent += bucket.flat.numel()
+        self._values_sent += messages.flat.numel()
 
     def _prepare(
         self, flat: Tensor, gradients: tuple[Gradient, ...], parameters: Sequence[Tensor]
@@ -112,7 +112,8 @@ class LowRankExchange(Exchange):
             self._members |= {each.gradient.name: each for each in members}
         else:
             plan = self._plans[gradients] = Plan(gradients, group, self.place)
-            whole = self._layout(gradients, device)  # a CUDA graph would need it
+            # A CUDA graph sends the bucket whole, and cannot make this layout while it captures.
+            whole = self._layout(gradients, device)
             self._free_residuals(set(whole.residual_names) - set(plan.layout.residual_names))
 
     def _free_residuals(self, names: Iterable[str]) -> None:

@@ -255,7 +255,13 @@ class Group:
         return Matrix(0, self.sides.rows(number), self.sides.columns(number), residual, offset)
 
     def prepare_next_pass(self) -> None:
-        """Make the bases and the offsets of the next pass."""
+        """Make the bases and the offsets of the next pass.
+
+        The offset of a matrix follows ``reach * gain * residual``, which under Adam and its like
+        is divided by the scales of its row and column. After a spike, only the share ``kept`` of
+        the residual stays. ``Response`` explains these numbers. The products get one factor for
+        each row and one for each column, and multiply the two, so each has the root of the reach.
+        """
         if not self.matrices:
             return
         self.bases.follow(self.mean_factors, self.control.ranks)
