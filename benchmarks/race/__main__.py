@@ -13,7 +13,7 @@ from pathlib import Path
 from benchmarks import network
 from benchmarks.common import store
 from benchmarks.race import jobs, report, tuning
-from benchmarks.race.courses import COURSES, TIMED, Course
+from benchmarks.race.courses import COURSES, Course
 
 _DONE = "{method} on {nodes} nodes, link {link}, seed {seed}: loss {loss} after {seconds} s"
 
@@ -34,7 +34,7 @@ def run_missing_jobs(options: Namespace) -> None:
 def _run_course(options: Namespace, course: Course, seed: int) -> None:
     """Time a job without a network first, so that a race may go on on another computer."""
     runs = store.read(options.json)
-    wanted = [course.job(method, seed, runs) for method in TIMED]
+    wanted = [course.job(method, seed, runs) for method in course.methods(runs)]
     if missing := [job for job in wanted if not job.run_in(runs)]:
         alone = jobs.run(course.job_alone)
         step_alone = round(alone["seconds"] / alone["steps"], 4)

@@ -9,7 +9,8 @@ from benchmarks.race.jobs import Job
 from benchmarks.race.nodes import ALONE, AUTO, SPARSELOCO, TORCHFT
 from benchmarks.race.task import STEPS
 
-TIMED = AUTO, SPARSELOCO, TORCHFT
+RIVALS = SPARSELOCO, TORCHFT
+TIMED = AUTO, *RIVALS
 
 
 @dataclass(frozen=True)
@@ -30,6 +31,13 @@ class Course:
     def job_alone(self) -> Job:
         """A short job without a network, whose step sets the bandwidth and the unit of time."""
         return replace(tuning.ddp(self.nodes), method=ALONE, steps=STEPS[self.nodes] // 4)
+
+    def methods(self, runs: Sequence[Run]) -> Sequence[str]:
+        """Return the contenders. Outside of the headline, only the best rival meets `auto`."""
+        if self in HEADLINE:
+            return TIMED
+        trials = [tuning.best_trial(rival, self.nodes, self.link, runs) for rival in RIVALS]
+        return AUTO, min(trials, key=lambda run: tuning.least_time(run, self.link, runs))["method"]
 
     def job(self, method: str, seed: int, runs: Sequence[Run]) -> Job:
         """Return the job of a contender. A rival takes the settings of its best trial."""

@@ -42,10 +42,19 @@ def _torchft(period: int, outer_lr: float, momentum: float, nodes: int = 2) -> J
 TRIALS = [
     *(ddp(2, lr=lr) for lr in (3e-3, LR, 6e-3, 12e-3)),
     ddp(2, length=STRETCH),
-    # TRIALS
-    *(trial(POWERSGD, rank=rank) for rank in (4, 16)),
+    *(_sparseloco(8, 32, outer_lr) for outer_lr in (0.6, 1.0)),
+    _sparseloco(8, 32, 1.0, lr=2e-3),
+    _sparseloco(8, 32, 0.8, lr=6e-3),
+    *(_sparseloco(4, 8, outer_lr) for outer_lr in (0.8, 1.4)),
+    _sparseloco(4, 32, 0.8),
+    _sparseloco(8, 128, 0.8),
+    _torchft(16, 1.0, momentum=0.0),
+    *(_torchft(period, 0.7, momentum=0.5) for period in (16, 40, 120)),
+    *(trial(POWERSGD, rank=rank) for rank in (1, 4, 16)),
     ddp(4),
     ddp(4, length=STRETCH),
+    _sparseloco(4, 32, 0.8, nodes=4),
+    _torchft(40, 0.7, momentum=0.5, nodes=4),
 ]
 
 

@@ -9,7 +9,7 @@ import torch
 from benchmarks.common import store, tasks
 from benchmarks.common.store import Run
 from benchmarks.race import jobs, report, task, tuning
-from benchmarks.race.courses import COURSES, TIMED, Course, time_to_loss
+from benchmarks.race.courses import COURSES, Course, time_to_loss
 from benchmarks.race.jobs import MODEL_BYTES, Job
 from benchmarks.race.nodes import AUTO, DDP, SPARSELOCO, TORCHFT
 
@@ -85,7 +85,7 @@ def test_a_job_is_charged_for_the_steps_that_its_loss_lacks(
 
 def test_the_stored_runs_are_the_whole_race_and_nothing_else(tmp_path: Path) -> None:
     runs = store.read(report.KEPT)
-    timed = [course.runs_of(method, runs) for course in COURSES for method in TIMED]
+    timed = [course.runs_of(method, runs) for course in COURSES for method in course.methods(runs)]
     assert all(timed)
     baselines = {(run["nodes"], run["seed"]) for own in timed for run in own}
     untimed = [*tuning.TRIALS, *(tuning.ddp(*baseline) for baseline in baselines)]
