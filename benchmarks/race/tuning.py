@@ -85,11 +85,13 @@ def share_of_bytes(run: Run) -> float:
 def least_time(run: Run, link: int, runs: Sequence[Run]) -> float:
     """Return the time to DDP's loss that a trial's bytes allow, over that without a network.
 
-    SparseLoCo waits for its messages. The others may hide them, and compression takes no time here.
+    SparseLoCo waits for its messages, and PowerSGD may hide them. So may torchft, but its fragments
+    are unequal, and each has to arrive before the last step of its turn. That leaves it about two
+    thirds of the time. Compression takes no time here.
     """
     on_link = link * share_of_bytes(run)
-    step = 1 + on_link if run["method"] == SPARSELOCO else max(1, on_link)
-    return step_factor(run, runs) * step
+    step = {SPARSELOCO: 1 + on_link, POWERSGD: max(1, on_link), TORCHFT: max(1, 1.5 * on_link)}
+    return step_factor(run, runs) * step[run["method"]]
 
 
 def best_trial(method: str, nodes: int, link: int, runs: Sequence[Run]) -> Run:

@@ -1,17 +1,19 @@
 """What the context of a worker with local steps has beyond that of any worker."""
 
 from collections.abc import Container
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import cast
+from typing import Self, cast
 
 from torch import Tensor
 
 from consensus_opt.compression.parameters import model_compressor
+from consensus_opt.methods import Method
 from consensus_opt.rounds.latest_mean import LatestMean
 from consensus_opt.rounds.monitoring.diagnostics import Diagnostics
 from consensus_opt.rounds.streaming.meter import Meter
 from consensus_opt.worker.context import Context, Participants
+from consensus_opt.worker.parameters import Inventory
 
 
 @dataclass(frozen=True)
@@ -32,6 +34,11 @@ class RoundContext(Context):
 
     diagnostics: Diagnostics = field(default_factory=Diagnostics)
     latest_mean: LatestMean = field(default_factory=LatestMean)
+
+    @classmethod
+    def alone(cls, inventory: Inventory, method: Method) -> Self:
+        context = super().alone(inventory, method)
+        return replace(context, warn_once=context.diagnostics.warn_once)  # they share subjects
 
     @cached_property
     def times_link(self) -> bool:

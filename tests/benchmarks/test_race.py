@@ -63,14 +63,14 @@ def test_auto_is_timed_by_the_command_of_the_readme(runs: list[Run], tmp_path: P
     [
         (SPARSELOCO, 30, 0, 240),
         (SPARSELOCO, 100, 1, 360),
-        (TORCHFT, 100, 0, 240),
-        (TORCHFT, 300, 1, 360),
+        (TORCHFT, 90, 0, 240),
+        (TORCHFT, 110, 1, 360),
     ],
 )
 def test_a_slower_link_chooses_fewer_bytes_and_more_steps(
     runs: list[Run], method: str, link: int, trial: int, steps: int
 ) -> None:
-    """At link 100, a blocking step costs 2 or 1.5 * 1.1, and one that overlaps costs 1 or 1.5."""
+    """At link 100, SparseLoCo's trials cost 2 and 1.5 * 1.1, and torchft's both cost 1.5."""
     expected = replace(trials_of(method)[trial], steps=steps, seed=0, link=link)
     assert Course(2, link).job(method, 0, runs) == expected
 
