@@ -61,9 +61,13 @@ class RoundMonitor:
         self._norms = {} if context.is_supervised else unaveraged.norms(context)
         self._limited = state.steering.limited
         self._monitor.start_log(context, state)
-        if not context.is_supervised:
+        if self._may_miss_the_mean(context):
             self.saves.start(context)
         _check_period(context, state, context.total_steps or self._monitor.expected_steps)
+
+    def _may_miss_the_mean(self, context: RoundContext) -> bool:
+        """Tell whether the script may save a worker's own model without knowing of the mean."""
+        return not (context.is_supervised or self._monitor.log.has_formed_mean)
 
     def after_update(self, context: RoundContext, state: RoundState) -> None:
         """Sample the gradients every few steps.
@@ -115,7 +119,7 @@ class RoundMonitor:
         is_due = state.rounds <= 4 or state.rounds % 32 == 0  # the check walks the whole model
         if is_due and not context.is_supervised:
             self._norms = unaveraged.check(context, self._norms)
-        if self._monitor.log.has_formed_mean or context.is_supervised:
+        if not self._may_miss_the_mean(context):
             self.saves.stop()
         self.saves.check(context)
 
