@@ -33,9 +33,7 @@ JOBS = {
     "torchrun": Job("torchrun"),
     "horovodrun": Job("horovodrun"),
     "mpirun": Job("mpirun"),
-    "deepspeed": Job("deepspeed"),
     "deepspeed, ZeRO 2": Job("deepspeed", zero_stage=2),
-    "deepspeed, ZeRO 3": Job("deepspeed", zero_stage=3),
 }
 
 
