@@ -651,8 +651,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
         """
         for pre_hook in self._optimizer_state_dict_pre_hooks.values():
             pre_hook(self)
-        if self.workers.rounds is not None:
-            self.workers.rounds.round_monitor.saves.note()
+        self._worker.monitor.saves.note()
         state = self.workers.with_state(self._inner.state_dict())
         # From a flattened state, torch.distributed.checkpoint loads only the keys that a group
         # already has.

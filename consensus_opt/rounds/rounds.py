@@ -532,7 +532,6 @@ class Rounds(Worker):
             self.checks.to_broadcast = old.checks.to_broadcast
 
     def close(self) -> None:
-        self.round_monitor.saves.stop()
         self.context.latest_mean.reset()
 
     def inherit(self, old: Rounds) -> None:

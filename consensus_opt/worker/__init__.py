@@ -24,5 +24,6 @@ These modules serve them:
 - ``step``: describes one call of ``step()``.
 - ``step_timer``: times the steps and the waits, without waiting for a GPU.
 - ``finite``: names a worker that has NaN. ``searched`` holds the views of the values that it reads.
+- ``own_saves``: notices a script that saves one worker's model in place of the mean.
 - ``broadcast``: the meanings of ``ConsensusOptimizer(broadcast=...)``.
 """

@@ -9,6 +9,7 @@ from consensus_opt.worker.context import Context
 from consensus_opt.worker.log.job import one_worker_warning
 from consensus_opt.worker.log.run_log import RunLog
 from consensus_opt.worker.log.telemetry import RoundRecord, Sink, tell
+from consensus_opt.worker.own_saves import OwnSaves
 from consensus_opt.worker.state import State
 
 
@@ -20,12 +21,14 @@ class Monitor:
     Attributes:
         sinks: The script's telemetry, which gets each record.
         log: Sums the records up, and prints the summary when the optimizer is freed or Python ends.
+        saves: Notices a script that saves one worker's model, from its first local step on.
         expected_steps: The length of training according to a scheduler; see ``expect_steps``.
     """
 
     def __init__(self) -> None:
         self.sinks: Sequence[Sink] = ()
         self.log = RunLog()
+        self.saves = OwnSaves(self.log)
         self.expected_steps: int | None = None
         # Unlike atexit, this also runs at the end of a process that multiprocessing has forked.
         Finalize(self, self.log.finish, exitpriority=0)

@@ -104,8 +104,7 @@ class MeanModel:
         return self.has_modes and self._worker.are_identical and not any(has_statistics)
 
     def train(self) -> None:
-        if (rounds := self._workers.rounds) is not None:
-            rounds.round_monitor.saves.stop()  # this script knows of the mean model
+        self._worker.monitor.saves.stop()  # this script knows of the mean model
         self._evaluation.close()
         if self.in_place is None and self.has_modes:
             self._inner.train()

@@ -10,13 +10,13 @@ from consensus_opt.methods.steering import Steering
 from consensus_opt.rounds.context import RoundContext
 from consensus_opt.rounds.monitoring import data_skew, unaveraged
 from consensus_opt.rounds.monitoring.losses import MeanLoss
-from consensus_opt.rounds.monitoring.own_saves import OwnSaves
 from consensus_opt.rounds.monitoring.risks import Risk, ends, may_fall_back
 from consensus_opt.rounds.pending_round import PendingRound
 from consensus_opt.rounds.state import RoundState
 from consensus_opt.rounds.streaming.meter import Measured
 from consensus_opt.rounds.streaming.parts import repeats
 from consensus_opt.transports.tensors import in_memory_order
+from consensus_opt.worker import own_saves
 from consensus_opt.worker.log import gradient_sample
 from consensus_opt.worker.log.stragglers import with_step_times
 from consensus_opt.worker.log.telemetry import RoundRecord
@@ -35,7 +35,6 @@ class RoundMonitor:
     """Follows the rounds of one method, and passes their records to the optimizer's ``monitor``.
 
     Attributes:
-        saves: Notices a script that saves one worker's model.
         losses: The training losses for the next record.
         waited: Seconds that the current round has blocked in the foreground.
         data_skew: What the latest streamed rounds show of the workers' data.
@@ -45,7 +44,6 @@ class RoundMonitor:
 
     def __init__(self, monitor: Monitor) -> None:
         self._monitor = monitor
-        self.saves = OwnSaves(monitor.log)
         self.losses = MeanLoss()
         self.waited = 0.0
         self.data_skew = data_skew.DataSkew()
@@ -61,13 +59,9 @@ class RoundMonitor:
         self._norms = {} if context.is_supervised else unaveraged.norms(context)
         self._limited = state.steering.limited
         self._monitor.start_log(context, state)
-        if self._may_miss_the_mean(context):
-            self.saves.start(context)
+        if not context.is_supervised:
+            self._monitor.saves.start(context)
         _check_period(context, state, context.total_steps or self._monitor.expected_steps)
-
-    def _may_miss_the_mean(self, context: RoundContext) -> bool:
-        """Tell whether the script may save a worker's own model without knowing of the mean."""
-        return not (context.is_supervised or self._monitor.log.has_formed_mean)
 
     def after_update(self, context: RoundContext, state: RoundState) -> None:
         """Sample the gradients every few steps.
@@ -119,9 +113,15 @@ class RoundMonitor:
         is_due = state.rounds <= 4 or state.rounds % 32 == 0  # the check walks the whole model
         if is_due and not context.is_supervised:
             self._norms = unaveraged.check(context, self._norms)
-        if not self._may_miss_the_mean(context):
-            self.saves.stop()
-        self.saves.check(context)
+        self._check_saves(context)
+
+    def _check_saves(self, context: RoundContext) -> None:
+        saves = self._monitor.saves
+        if context.is_supervised or self._monitor.log.has_formed_mean:
+            saves.stop()
+        diagnostics = context.diagnostics
+        if saves.check(context, may_compare=not diagnostics.notes):  # they share a header's field
+            diagnostics.note("own model", own_saves.WARNING, "saved")
 
     def _look_for_risks(self, context: RoundContext, state: RoundState, measured: Measured) -> None:
         """Check a streamed round's measurements for risks, which the next header then reports."""

@@ -12,10 +12,10 @@ import torch
 from torch import nn
 
 from consensus_opt.patching import WeakHook
-from consensus_opt.rounds.context import RoundContext
+from consensus_opt.worker.context import Context
 from consensus_opt.worker.log.run_log import ADVICE, RunLog
 
-_WARNING = (
+WARNING = (
     "state_dict() has returned one worker's own model, and the mean model has not been formed; "
     + ADVICE
 )
@@ -33,7 +33,7 @@ class OwnSaves:
         self._was_saved = False
         self._was_evaluated = False
 
-    def start(self, context: RoundContext) -> None:
+    def start(self, context: Context) -> None:
         """Hook a layer, which ``state_dict()`` reaches through any wrapper of the model."""
         if self._is_stopped or self._has_started or context.transport.size == 1:
             return
@@ -58,21 +58,25 @@ class OwnSaves:
         self._is_stopped = True
         self._hooks.close()
 
-    def check(self, context: RoundContext) -> None:
+    def check(self, context: Context, may_compare: bool) -> bool:
         """After a round, judge the saves since the previous round.
 
-        A save in evaluation mode causes the warning. Any other save is noted for the next header,
-        which shows whether all workers have made it.
+        A save in evaluation mode causes the warning. Of any other save, only a comparison shows
+        whether all workers have made it. Without ``may_compare``, it waits for a later round.
+
+        Returns:
+            Whether the caller has to compare a save with the other workers.
         """
         if self._is_stopped or not self._was_saved:
-            return
-        diagnostics = context.diagnostics
-        if self._was_evaluated and not self._is_evaluating():
+            return False
+        is_certain = self._was_evaluated and not self._is_evaluating()
+        if is_certain:
             if context.job.is_rank_0:
-                diagnostics.warn_once("own model", _WARNING)
+                context.warn_once("own model", WARNING)
             self.stop()
-        elif diagnostics.notes:  # other notes share the header's field: try later
-            return
-        elif not context.is_elastic:  # there one node gives its state to a newcomer
-            diagnostics.note("own model", _WARNING, "saved")
-        self._was_saved = self._was_evaluated = False
+        elif not may_compare:
+            return False
+        self._was_saved = False
+        self._was_evaluated = False
+        # In an elastic job, one node alone gives its state to a newcomer.
+        return not (is_certain or context.is_elastic)
