@@ -57,14 +57,17 @@ def obstacle() -> str | None:
 
 
 @contextmanager
-def cluster(n: int, bandwidth: float, round_trip: float = 0.0) -> Iterator[list[str]]:
+def cluster(
+    n: int, bandwidth: float, round_trip: float = 0.0, label: str = ""
+) -> Iterator[list[str]]:
     """Make n namespaces whose links carry ``bandwidth`` bytes a second each way; yield their names.
 
     Worker m has the address 10.0.0.(m + 1) on the link ``eth0``, and an answer of another worker
     takes ``round_trip`` seconds more. All is removed at the end, with every process inside.
+    Clusters that one process has at the same time need different words as their ``label``.
     """
     remove_stale()
-    stem = f"{_PREFIX}-{os.getpid()}"
+    stem = f"{_PREFIX}-{os.getpid()}-{label}".rstrip("-")
     switch, *workers = names = [f"{stem}-{each}" for each in ("switch", *range(n))]
     with ExitStack() as stack:
         before = signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))

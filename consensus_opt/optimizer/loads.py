@@ -8,7 +8,7 @@ again, which must change nothing.
 import math
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -17,6 +17,9 @@ from consensus_opt.compression.checksums import checksum
 from consensus_opt.patching import WeakHook
 from consensus_opt.rounds.streaming.writes import is_routine_load
 
+if TYPE_CHECKING:
+    from consensus_opt.optimizer import ConsensusOptimizer
+
 
 class Loads:
     """Tracks ``load_state_dict`` calls on a model and its modules from one step to the next.
@@ -24,7 +27,7 @@ class Loads:
     The optimizer's hooks keep this object alive.
     """
 
-    def __init__(self, optimizer: Any, model: Any) -> None:
+    def __init__(self, optimizer: ConsensusOptimizer, model: Any) -> None:
         self._engine = optimizer.workers.engine
         self._mean_model = optimizer.mean_model
         self._weights: list[int] | None = None  # checksums from before the first load
@@ -54,12 +57,15 @@ class Loads:
         self._weights = None
         self._has_state = False
 
-    def _before_step(self, optimizer: Any, *_: object) -> None:
+    def _before_step(self, optimizer: ConsensusOptimizer, *_: object) -> None:
         if self._mean_model.in_place is not None:
             return
         if self._changed() and not self._has_state:
             steps = optimizer.clock - self._loaded_at
-            if not is_routine_load(optimizer.method, optimizer.workers.state.steering, steps):
+            rounds = optimizer.workers.rounds
+            if rounds is None or not is_routine_load(
+                optimizer.method, rounds.state.steering, steps
+            ):
                 optimizer.reset_memory()
             self._loaded_at = optimizer.clock
         self.clear()

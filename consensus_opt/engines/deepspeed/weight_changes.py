@@ -67,7 +67,8 @@ class LoadedWeights(Loads):
         if self._weights is None and not self._has_state:  # written without load_state_dict
             self._consensus.reset_memory()
 
-    def _before_save(self, optimizer: Any) -> None:
+    def _before_save(self, _: object) -> None:
+        optimizer = self._consensus
         if optimizer.method.keeps and self._changed() and not self._has_state:
             warn(
                 "a checkpoint of weights that were just loaded resets the outer optimizer or the "
@@ -76,7 +77,7 @@ class LoadedWeights(Loads):
             )
         self._before_step(optimizer)
 
-    def _before_step(self, optimizer: Any, *_: object) -> None:
+    def _before_step(self, optimizer: ConsensusOptimizer, *_: object) -> None:
         if self._masters_follow and self._mean_model.in_place is None:
             self._copy_to_masters()
         super()._before_step(optimizer)
