@@ -13,7 +13,6 @@ from threading import Timer, current_thread, main_thread
 from typing import TYPE_CHECKING, Any
 
 from consensus_opt.backends import launcher
-from consensus_opt.backends.base import BackendTransport
 from consensus_opt.backends.gradients.coordinator import Call, is_unguarded
 from consensus_opt.backends.horovod.guards import Handles, guarded, needs_guard
 from consensus_opt.backends.lifelines import patience
@@ -33,7 +32,6 @@ from consensus_opt.transports.raise_on_all_ranks import gather_texts
 from consensus_opt.worker.engine import Engine
 from consensus_opt.worker.saved_state import METHOD
 lazy from consensus_opt.backends.horovod import transport as backend
-lazy from consensus_opt.backends.horovod.gloo import connect
 lazy from consensus_opt.backends.horovod.tensors import without_equal
 lazy from consensus_opt.engines import horovod as hvd
 lazy from consensus_opt.engines.horovod.options import rules_of
@@ -287,9 +285,8 @@ def _store_of_all_ranks(across: str) -> Any:
     """Return a store for the watchdog; there is none if the rounds go through Horovod."""
     if across == backend.HorovodTransport.backend:
         return None
-    transport = connect(name="gloo")
-    assert isinstance(transport, BackendTransport)  # without replicas it has one level
-    return transport.store
+    # No gloo group is opened: a rank that dropped it at once would cut off those still connecting.
+    return backend.HorovodTransport().store
 
 
 def _scripts_state(optimizer: Any, state: dict[str, Any]) -> Any:

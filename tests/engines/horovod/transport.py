@@ -8,6 +8,8 @@ import torch
 from torch import nn
 
 from consensus_opt import StackedTransport, gossip_sgd
+from consensus_opt.backends import process_groups
+from consensus_opt.prefix.horovod import _store_of_all_ranks
 from consensus_opt.topology import topology
 from tests.engines.horovod.rank import (
     FOUR,
@@ -126,3 +128,14 @@ def test_the_timeout_is_horovods_where_the_job_has_raised_it() -> None:
             assert hvd.HorovodTransport().timeout == expected
         assert hvd.HorovodTransport(timeout=TIMEOUT).timeout == TIMEOUT
         del os.environ[name]
+
+
+@on_ranks(FOUR)
+def test_the_store_of_the_prefixs_watchdog_needs_no_gloo_group() -> None:
+    """A rank that dropped such a group at once would cut off the ranks that still connect."""
+    with mock.patch.object(process_groups, "detached", side_effect=AssertionError):
+        store = _store_of_all_ranks("gloo beside Horovod")
+    store.add("ranks", 1)
+    hvd.barrier()
+    assert store.add("ranks", 0) == 4
+    hvd.barrier()  # rank 0 hosts the store
