@@ -22,6 +22,8 @@ from consensus_opt.patching import WeakHook
 from consensus_opt.transports.tensors import can_be_averaged, without_autocast
 from consensus_opt.transports.transport import Transport
 from consensus_opt.worker.broadcast import Broadcast
+from consensus_opt.worker.checks import Checks
+from consensus_opt.worker.collectives import Collectives
 from consensus_opt.worker.context import Context
 from consensus_opt.worker.engine import ReducingEngine
 from consensus_opt.worker.handshake import Call
@@ -41,7 +43,7 @@ class IdenticalWorker(Worker):
     _replays: Replays | None = None
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
-        super().__init__(Context.alone(inventory, method), State())
+        super().__init__(Context.alone(inventory, method), State(), Checks, Collectives())
         self._postponed = Postponed()
         self.exchange = exchange_for(method)
         self.exchange.timing = self.context.timer.waiting

@@ -266,7 +266,7 @@ class ConsensusOptimizer(torch.optim.Optimizer):
     @property
     def bytes_sent(self) -> int:
         """Payload bytes that this process has sent in rounds so far."""
-        return self._worker.monitor.log.bytes_sent
+        return self._worker.monitor.log.bytes.in_rounds
 
     def summary(self) -> dict[str, float]:
         """Return this process's statistics since its first step, without communicating.

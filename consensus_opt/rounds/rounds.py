@@ -17,7 +17,6 @@ step, so it stays in flight, except that ``synchronize()`` discards it. ``set_me
 applies either kind.
 """
 
-import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
@@ -75,9 +74,8 @@ class Rounds(Worker):
     collectives: RoundCollectives
 
     def __init__(self, inventory: Inventory, method: Method) -> None:
-        super().__init__(RoundContext.alone(inventory, method), RoundState())
-        self.checks = RoundChecks(weakref.proxy(self))
-        self.collectives = RoundCollectives()
+        context = RoundContext.alone(inventory, method)
+        super().__init__(context, RoundState(), RoundChecks, RoundCollectives())
         self.round_monitor = RoundMonitor(self.monitor)
         self._extensions = extensions_of(method)
         self._pending: PendingRound | None = None

@@ -8,8 +8,9 @@ new worker, which takes over from the old one.
 
 import weakref
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import fields, replace
-from typing import Any
+from typing import Any, Self
 
 from torch import Tensor
 
@@ -44,11 +45,17 @@ class Worker(ABC):
     are_identical = False
     broadcast = Broadcast.DEFAULT
 
-    def __init__(self, context: Context, state: State) -> None:
+    def __init__(
+        self,
+        context: Context,
+        state: State,
+        checks: Callable[[Self], Checks],
+        collectives: Collectives,
+    ) -> None:
         self.context = context
         self.state = state
-        self.checks = Checks(weakref.proxy(self))  # no cycle: buffers are freed with the optimizer
-        self.collectives = Collectives()
+        self.checks = checks(weakref.proxy(self))  # no cycle: buffers are freed with the optimizer
+        self.collectives = collectives
         self.monitor = Monitor()
         self.route = Route(context.transport)
         self._has_stepped = False  # since the start or the last load

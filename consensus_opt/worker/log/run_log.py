@@ -15,7 +15,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import cache
 from multiprocessing.util import Finalize
@@ -25,13 +25,12 @@ from weakref import WeakSet
 from torch import Tensor
 
 from consensus_opt.advice import UNDER_PREFIX
-from consensus_opt.backends import traffic
 from consensus_opt.log import LOG
 from consensus_opt.methods import Method
 from consensus_opt.methods.description.calls import as_call
-from consensus_opt.worker.log import gradient_sample, summary
+from consensus_opt.worker.log import summary
+from consensus_opt.worker.log.byte_counts import ByteCounts
 from consensus_opt.worker.log.job import JobDescription
-from consensus_opt.worker.log.script_traffic import ScriptTraffic
 from consensus_opt.worker.log.stragglers import Stragglers
 from consensus_opt.worker.log.telemetry import RoundRecord
 from consensus_opt.worker.log.wording import start_line
@@ -148,7 +147,7 @@ class RunLog:
     """Totals of this process since its first step. It outlives the optimizer, and holds no tensor.
 
     Attributes:
-        bytes_sent: The payload of all rounds.
+        bytes: Counts what the worker sends, and what DDP would have sent.
         unread_checks: A function for each comparison of identical workers that is in flight, so
             that the summary can still report its result.
         missing_mean: Returns the final warning for a script that has not got the mean model.
@@ -196,23 +195,7 @@ class RunLog:
         self._difference: Difference | None = None  # the first difference that was found
         self.missing_mean: Callable[[], str] | None = None
         self.saved_model: Callable[[], str] = str
-        # Bytes.
-        self.bytes_sent = 0
-        self._link_bytes = 0  # all that the worker has sent up to the last step
-        self._final_bytes = 0  # all that it has sent since the last step
-        self._probe_bytes = 0  # the bytes that auto() has sent to measure the link
-        self._ddp_bytes = 0
-        self._ddp_step_bytes = 0
-        self._dense_bytes = 0
-        self._sparse = 0  # the size of this process's sparse gradients
-        self._sparse_as_dense = 0  # their size if they were dense
-        # Gradients that the script averages beside the rounds.
-        self._are_averaged = False
-        self._equal_bytes = 0  # DDP's bytes in the steps whose gradients may have been equal
-        self._script_traffic = ScriptTraffic()
-        self._script_bytes = 0  # the most that the script's own calls can have sent of DDP's bytes
-        self._recorded_gradient_bytes = 0
-        self._local_ddp_bytes = 0  # DDP's bytes in the steps whose gradients were seen to differ
+        self.bytes = ByteCounts()
         # Times.
         self._started = 0.0  # by the wall clock; the others are by the monotonic one
         self._began = 0.0
@@ -238,7 +221,8 @@ class RunLog:
         needed only if the records have no ``ddp_step_bytes``. ``is_resumed`` tells whether there
         were rounds before this start.
         """
-        self._update_sizes(job, dense_bytes)
+        self._job = job
+        self.bytes.set_sizes(job, dense_bytes)
         if self._began:
             return
         self._began = time.monotonic()
@@ -282,8 +266,7 @@ class RunLog:
         self._is_resumed = True
         self._last = None
         self._forget_distance()
-        self._are_averaged = False
-        self._local_ddp_bytes = self._ddp_bytes - self._equal_bytes
+        self.bytes.change_method()
         because = self.reason_for_change and f", because {self.reason_for_change}"
         self.reason_for_change = ""
         text = f"After step {clock}, training goes on with {as_call(job.method)}{because}."
@@ -311,14 +294,9 @@ class RunLog:
         else:
             self.add_note(line)
 
-    @contextmanager
-    def probing(self) -> Iterator[None]:
-        """Count what this block sends as a measurement of the link."""
-        self._final_bytes += self._take_traffic()
-        yield
-        sent = self._take_traffic()
-        self._probe_bytes += sent
-        self._link_bytes += sent
+    def probing(self) -> AbstractContextManager[None]:
+        """Return a block whose messages count as a measurement of the link."""
+        return self.bytes.probing(self._job)
 
     def set_rank(self, job: JobDescription) -> None:
         """Take the job's description, whose rank decides whether this process prints."""
@@ -334,64 +312,19 @@ class RunLog:
             text = f"The workers are not identical. {self._difference.text} {_CAUSES}"
             self._print(logging.WARNING, text)
 
-    def _update_sizes(self, job: JobDescription, dense_bytes: int) -> None:
-        """Update the number of workers, and the bytes that DDP would send in a step."""
-        n = job.workers
-        self._job = job
-        self._dense_bytes = dense_bytes
-        dense = dense_bytes - self._sparse_as_dense
-        self._ddp_step_bytes = (n - 1) * (2 * dense + n * self._sparse) // (n * job.ranks_per_node)
-
     def note_gradients(self, parameters: Callable[[], Iterable[Tensor]]) -> None:
-        """Measure the sparse gradients every few steps, for the estimate of DDP's bytes.
-
-        DDP all-gathers their indices and values, instead of all-reducing a dense tensor.
-        """
+        """Measure the sparse gradients every few steps, for the estimate of DDP's bytes."""
         if self._steps % _SPARSE_INTERVAL == 0:
-            found = [p for p in parameters() if p.grad is not None and p.grad.is_sparse]
-            merged = [p.grad.coalesce() for p in found if p.grad is not None]
-            self._sparse = sum(grad.indices().nbytes + grad.values().nbytes for grad in merged)
-            self._sparse_as_dense = sum(p.nbytes for p in found)
+            self.bytes.measure_sparse(parameters)
 
     def count_step(self, clock: int) -> None:
         """Count a step, its bytes and those that DDP would have sent."""
         self._steps += 1
         self._clock = clock
         self._last_step = time.monotonic()
-        self._ddp_bytes += self._ddp_step_bytes
         if self._began:
             _UNSUMMARIZED[self] = None
-        if self._job.rank is not None and not self._job.method.keeps_workers_identical:
-            self._script_bytes += int(min(self._ddp_step_bytes, self._script_traffic.take_bound()))
-        if self._are_averaged:
-            self._equal_bytes += self._ddp_step_bytes
-        self._link_bytes += self._final_bytes + self._take_traffic()
-        self._final_bytes = 0
-
-    @property
-    def _gradient_bytes(self) -> int:
-        """The bytes that the script has sent to average gradients itself.
-
-        Gradients are also equal if the workers read the same batches, which takes no bytes. So the
-        estimate is bounded by what the script's own collective calls can have sent.
-        """
-        return min(self._equal_bytes, self._script_bytes)
-
-    def _count_gradients(self, are_averaged: bool | None) -> int:
-        """Return the bytes of averaged gradients since the last record, at DDP's size.
-
-        Steps since the last sample that differed count as averaged, so no saving is overstated.
-        """
-        self._are_averaged = bool(are_averaged)
-        if are_averaged:
-            self._equal_bytes = self._ddp_bytes - self._local_ddp_bytes
-        elif are_averaged is not None:
-            unseen = (gradient_sample.INTERVAL + 1) * self._ddp_step_bytes
-            local = self._ddp_bytes - self._equal_bytes - unseen
-            self._local_ddp_bytes = max(self._local_ddp_bytes, local)
-        new = self._gradient_bytes - self._recorded_gradient_bytes
-        self._recorded_gradient_bytes = self._gradient_bytes
-        return new
+        self.bytes.count_step(self._job)
 
     def add(
         self,
@@ -411,14 +344,9 @@ class RunLog:
         gradients were seen to be equal, and is None if that is unknown. ``is_by_time`` tells that
         slow workers skip steps (``optimizer.steps(by_time=...)``), so nobody waits for them.
         """
-        counted = self._ddp_step_bytes
-        self._update_sizes(job, dense_bytes)
-        if record.ddp_step_bytes is not None:
-            # DDP's hook has counted all backward passes, where count_step() has assumed one.
-            self._ddp_step_bytes = record.ddp_step_bytes
-            self._ddp_bytes += record.ddp_step_bytes - counted
+        self._job = job
         self._rounds += 1
-        self.bytes_sent += record.bytes_sent
+        self.bytes.count_round(record, job, dense_bytes)
         in_script = record.idle_seconds or 0.0
         idle_seconds = self._count_waits(idle_seconds, in_script)
         self._last = record
@@ -436,13 +364,13 @@ class RunLog:
             workers=job.workers,
             ranks_per_worker=job.ranks_per_worker,
             total_steps=job.total_steps,
-            ddp_step_bytes=self._ddp_step_bytes,
+            ddp_step_bytes=self.bytes.by_ddp_in_step,
             seconds=self._last_step - self._recorded_at,
             idle_seconds=idle_seconds,
             script_seconds=in_script,
             time=self._started + (self._last_step - self._began),  # it never runs backward
             started=self._started,
-            gradient_bytes=self._count_gradients(are_averaged),
+            gradient_bytes=self.bytes.take_for_gradients(are_averaged),
             **self._news,
         )
         self._news = {}
@@ -477,32 +405,19 @@ class RunLog:
             text = self._stragglers.add(worker, self._job.ranks_per_worker, fastest, slowest, steps)
             self._print(logging.WARNING, text)
 
-    def _take_traffic(self) -> int:
-        """Return the worker's bytes that no log has counted yet; stacked workers send none."""
-        job = self._job
-        return 0 if job.rank is None else traffic.take(job.own_ranks, job.ranks_per_worker)
-
     def _sent(self) -> summary.Sent:
         if latest_logs(1) == [self]:
-            self._final_bytes += self._take_traffic()
-        ranks = self._job.ranks_per_worker
-        return summary.Sent(
-            seen=self._link_bytes + self._final_bytes,
-            known=(self.bytes_sent + self._gradient_bytes) * ranks + self._probe_bytes,
-            presumed=self._gradient_bytes * ranks if ScriptTraffic.counted is None else 0,
-            of_probes=self._probe_bytes,
-            after_last_step=self._final_bytes,
-            by_ddp=self._ddp_bytes * ranks,
-        )
+            self.bytes.count_since_last_step(self._job)
+        return self.bytes.of_worker(self._job.ranks_per_worker)
 
     def figures(self) -> dict[str, float]:
         """Return what ``ConsensusOptimizer.summary`` describes."""
         found: dict[str, float | None] = {
             "rounds": self._rounds,
-            "bytes_sent": self.bytes_sent + self._gradient_bytes,
+            "bytes_sent": self.bytes.in_rounds + self.bytes.for_gradients,
             "link_bytes": self._sent().total,
-            "gradient_bytes": self._gradient_bytes or None,
-            "ddp_bytes": self._ddp_bytes,
+            "gradient_bytes": self.bytes.for_gradients or None,
+            "ddp_bytes": self.bytes.by_ddp,
             "wait_share": self._share_of_time(self._waited),
         }
         if self._measured is not None:
@@ -566,7 +481,7 @@ class RunLog:
         is_auto = method.auto is not None
         return summary.Totals(
             trainer=self._trainer,
-            dense_bytes=self._dense_bytes,
+            dense_bytes=self.bytes.dense,
             method=f"{as_call(self.chosen)}, chosen by auto()" if self.chosen else as_call(method),
             is_auto=is_auto,
             measured=measured,
