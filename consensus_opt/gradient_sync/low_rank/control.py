@@ -34,7 +34,12 @@ With more workers the allowed lag is proportionally less, because each one's gra
 MAX_LAG = 16.0
 """The longest lag that is allowed however small the steps are, before ``tolerance`` scales it."""
 EARLY_LAG = 0.02
-"""Early in training, the lag is also limited to one step plus this share of the steps so far."""
+"""The lag is also limited to this share of the steps so far, even where that is less than a step.
+
+Early gradients have a few large directions, which the first vectors carry. So a small lag hides
+that all other directions wait for many steps, and with large batches a training never makes up for
+that delay.
+"""
 MAX_DRIFT = 0.1
 """The most that a steady deviation of a worker may add to its residual, relative to the noise."""
 MIN_UPDATED = 0.8
@@ -175,7 +180,7 @@ class Control:
         limits = (
             max(self._least_lag, TARGET**2 / per_lag) if per_lag > 0 else math.inf,
             MAX_DRIFT / reading.steady if reading.steady > 0 else math.inf,
-            1 + EARLY_LAG * reading.age,
+            EARLY_LAG * reading.age,
             MAX_LAG,
         )
         tolerance = self._settings.tolerance

@@ -243,13 +243,19 @@ def rank_for(
     return control.ranks[0]
 
 
+def test_in_the_first_steps_no_gradient_may_wait_for_a_whole_step() -> None:
+    """With the lag of one step from the start, the race's GPT ended 0.1 above DDP's loss."""
+    ranks = [rank_for(1.0, (512, 512), lag_at_one=64, age=age) for age in (5, 25, 50, 1000)]
+    assert ranks == [96, 64, 48, 48]
+
+
 def test_control_sends_just_enough_to_hold_the_distance() -> None:
     assert rank_for(TARGET / math.sqrt(7.5)) == 32
     assert rank_for(TARGET / math.sqrt(3.5)) == 64
     assert rank_for(1.0, (512, 512), lag_at_one=64) == 48  # a gradient may wait for one step
     assert rank_for(1.0, (512, 512), lag_at_one=64, workers=8) == 64
     assert rank_for(1e-6) == 16  # the lag has a limit of its own
-    assert rank_for(1e-6, age=125) == 64
+    assert rank_for(1e-6, age=175) == 64
     assert rank_for(1e-6, steady=0.028) == 64
     assert rank_for(1e-6, steady=0.5) == 0
     assert rank_for(1e-6, shape=(1024, 8)) == 0
