@@ -3,7 +3,7 @@
     horovodrun -np 2 python examples/finetune_resnet.py /tmp/images --engine horovod
     mpirun -n 2 python examples/finetune_resnet.py /tmp/images --engine mpi
 
-The same command resumes. OUT/model.pt is the mean model, a state dict for timm. For comparison,
+The same command resumes. OUT/model.pt is a state dict for timm. For comparison,
 --baseline averages gradients in each step with Horovod or MPI alone, and saves no checkpoints.
 """
 
@@ -17,7 +17,7 @@ import torch.nn.functional as F
 from small_images import read
 from torch.utils.data import DataLoader, DistributedSampler
 
-from consensus_opt import ConsensusOptimizer, checkpoint, controlled_streaming
+from consensus_opt import ConsensusOptimizer, auto, checkpoint
 
 parser = argparse.ArgumentParser(formatter_class=argparse.ArgumentDefaultsHelpFormatter)
 parser.add_argument("data", type=Path, help="folder with train/CLASS/")
@@ -50,7 +50,7 @@ classes = int(train.tensors[1].max()) + 1
 model = timm.create_model(options.model, pretrained=True, num_classes=classes).to(device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3, fused=True)
 if not options.baseline:  # it finds Horovod or MPI by itself
-    optimizer = ConsensusOptimizer(optimizer, controlled_streaming(), model=model)
+    optimizer = ConsensusOptimizer(optimizer, auto(), model=model)
 elif options.engine == "horovod":
     optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
 else:

@@ -1,4 +1,4 @@
-"""A small GPT on the bytes of any text, with `controlled_streaming()` or another method.
+"""A small GPT on the bytes of any text, with `auto()` or another method.
 
 torchrun --nproc-per-node 2 examples/gpt.py README.md docs/*.md
 """
@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from consensus_opt import (
     ConsensusOptimizer,
+    auto,
     controlled_streaming,
     diloco,
     dppf,
@@ -23,7 +24,8 @@ from consensus_opt import (
 from consensus_opt.integrations.environment import init_process_group, local_rank, place
 
 METHODS = {
-    "controlled_streaming": lambda period: controlled_streaming(),  # the first two have no period
+    "auto": lambda period: auto(),  # the first three have no period
+    "controlled_streaming": lambda period: controlled_streaming(),
     "quantized_gradients": lambda period: quantized_gradients(),
     "streaming": streaming,
     "dppf": dppf,
@@ -59,7 +61,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument(
         "--method",
         choices=METHODS,
-        help="if not given: controlled_streaming, or with --period local_sgd",
+        help="if not given: auto, or with --period local_sgd",
     )
     parser.add_argument(
         "--period", type=int, help="steps between averages: 2 for streaming, else 4"
@@ -70,7 +72,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--context", type=int, default=64, help="bytes of a sequence")
     options = parser.parse_args()
     if options.method is None:
-        options.method = "controlled_streaming" if options.period is None else "local_sgd"
+        options.method = "auto" if options.period is None else "local_sgd"
     if options.period is None:
         options.period = 2 if options.method == "streaming" else 4
     return options
@@ -113,10 +115,10 @@ def main() -> None:
     device, rank = connect()
     train, test = read(options.text)
     model = GPT(options.context).to(device)
-    if options.method == "quantized_gradients" and dist.is_initialized():
-        model = nn.parallel.DistributedDataParallel(model)  # its communication hook sends them
-    optimizer = torch.optim.AdamW(model.parameters(), weight_decay=0.1)
     method = METHODS[options.method](period=options.period)
+    if method.keeps_workers_identical and dist.is_initialized():
+        model = nn.parallel.DistributedDataParallel(model)  # its communication hook sends gradients
+    optimizer = torch.optim.AdamW(model.parameters(), weight_decay=0.1)
     optimizer = ConsensusOptimizer(optimizer, method, model=model, total_steps=options.steps)
     scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, options.lr, options.steps)
 
@@ -131,8 +133,7 @@ def main() -> None:
     with optimizer.averaged():  # the mean of all workers, on all of them
         result = report(model, test, options)
     if rank == 0:
-        has_rounds = options.method != "quantized_gradients"
-        print(f"{optimizer.rounds} rounds, {result}" if has_rounds else result)
+        print(result if method.keeps_workers_identical else f"{optimizer.rounds} rounds, {result}")
 
 
 if __name__ == "__main__":

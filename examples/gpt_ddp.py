@@ -1,4 +1,4 @@
-"""The GPT of `gpt.py` with DDP, then with `controlled_streaming()`: a first job for several nodes.
+"""The GPT of `gpt.py` with DDP, then with `auto()`: a first job for several nodes.
 
     torchrun --nproc-per-node 2 examples/gpt_ddp.py README.md docs/*.md
 
@@ -14,7 +14,7 @@ import torch.distributed as dist
 from gpt import GPT, connect, loss_of, read, report
 from torch.nn.parallel import DistributedDataParallel
 
-from consensus_opt import ConsensusOptimizer, controlled_streaming
+from consensus_opt import ConsensusOptimizer, auto
 from consensus_opt.integrations.environment import local_rank
 
 parser = argparse.ArgumentParser(formatter_class=argparse.ArgumentDefaultsHelpFormatter)
@@ -36,7 +36,7 @@ if rank == 0:
 
 for name, method in {
     "DDP": None,
-    f"controlled_streaming(), replica_size={size}": controlled_streaming(),
+    f"auto(), replica_size={size}": auto(),
 }.items():
     torch.manual_seed(0)
     model = DistributedDataParallel(GPT(options.context).to(device))
@@ -55,8 +55,6 @@ for name, method in {
         times.append(time.perf_counter())
     times = times[options.steps // 10 :]  # the first steps connect and allocate
 
-    if method:
-        optimizer.eval()  # the mean of all workers, on all of them
     if rank == 0:
         step = (times[-1] - times[0]) / (len(times) - 1)
         result = report(model.module, test, options)

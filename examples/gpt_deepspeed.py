@@ -1,4 +1,4 @@
-"""The GPT of `gpt.py` under DeepSpeed: ZeRO shards a replica, and replicas average.
+"""The GPT of `gpt.py` under DeepSpeed: ZeRO shards a replica, and replicas average their gradients.
 
     deepspeed --num_accelerators 4 --no_local_rank examples/gpt_deepspeed.py README.md docs/*.md
 
@@ -23,15 +23,13 @@ engine, *_ = deepspeed.initialize(
     optimizer=torch.optim.AdamW(model.parameters(), options.lr, weight_decay=0.1),
     config=str(Path(__file__).with_name("zero3.json")),
 )
-consensus = deepspeed.consensus_of(engine)
 
 torch.manual_seed(dist.get_rank())  # each rank samples its own batches
 for _ in range(options.steps):
     engine.backward(loss_of(engine, train, options, options.batch_size))
     engine.step()
 
-with consensus.averaged():  # the mean of all replicas, on all of them
-    result = report(engine, test, options)
+result = report(engine, test, options)  # on all ranks, because the weights are sharded
 if dist.get_rank() == 0:
-    print(f"{consensus.rounds} rounds, {result}")
+    print(result)
 dist.destroy_process_group()

@@ -12,11 +12,12 @@ options = parse()
 hvd.init()
 train, test = read(options.text)
 model = GPT(options.context)
+method = METHODS[options.method](period=options.period)
 optimizer = torch.optim.AdamW(model.parameters(), options.lr, weight_decay=0.1)
 optimizer = hvd.DistributedOptimizer(
     optimizer,
     named_parameters=model.named_parameters(),
-    method=METHODS[options.method](period=options.period),
+    method=method,
     model=model,
     total_steps=options.steps,
 )
@@ -32,7 +33,6 @@ for _ in range(options.steps):
 with optimizer.averaged():  # the mean of all workers, on all of them
     result = report(model, test, options)
 if hvd.rank() == 0:
-    has_rounds = options.method != "quantized_gradients"
-    print(f"{optimizer.rounds} rounds, {result}" if has_rounds else result)
+    print(result if method.keeps_workers_identical else f"{optimizer.rounds} rounds, {result}")
 hvd.barrier()
 hvd.shutdown()

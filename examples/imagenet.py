@@ -1,7 +1,7 @@
 """ResNet-50 and ViT on image folders, with any method or the plain baseline, under any launcher.
 
     torchrun --nnodes 2 --nproc-per-node 8 --node-rank $NODE --master-addr host1 \
-        examples/imagenet.py /data/imagenet --method quantized_gradients --replica-size node
+        examples/imagenet.py /data/imagenet --replica-size node
 
 The folder holds train/CLASS/IMAGE and val/CLASS/IMAGE. If it also has test/, the final model is
 judged on that. The same command resumes. docs/recipes.md has the commands for horovodrun,
@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from imagenet_data import held_out, training_batches
 from imagenet_jobs import JOBS, DeepSpeed, Job
-from imagenet_recipes import RECIPES, SHORT, Recipe, sgd
+from imagenet_recipes import RECIPES, SHORT, Recipe
 from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_avg_fn, update_bn
 from torch.utils.data import DataLoader
@@ -42,7 +42,7 @@ def command_line() -> argparse.ArgumentParser:
     add(
         "--method",
         choices=from_json.RECIPES,
-        help="by default quantized_gradients for recipes with SGD, else controlled_streaming",
+        help="auto, unless --period is given",
     )
     add("--set", action="append", default=[], metavar="KEY=JSON", help="an argument of the method")
     add("--period", type=int, help="short for --set period=N; alone it selects local_sgd")
@@ -116,19 +116,10 @@ def value(text: str) -> Any:
 def method_of(options: argparse.Namespace) -> Method:
     """The method of the command line, whose keys are those of DeepSpeed's "consensus" block."""
     given = {key: value(text) for key, _, text in (each.partition("=") for each in options.set)}
-    settings = {"method": options.method or default_method(options, set(given))}
+    settings = {"method": options.method or ("local_sgd" if options.period else "auto")}
     if options.period or settings["method"] == "local_sgd":
         settings["period"] = options.period or 4
     return from_json.method_from_json(settings | given)
-
-
-def default_method(options: argparse.Namespace, keys: set[str]) -> str:
-    """The default method of the recipe, unless --period or --set belongs to another."""
-    if options.period:
-        return "local_sgd"
-    if choose(options).optimizer is sgd and keys <= {"bits"}:
-        return "quantized_gradients"
-    return "controlled_streaming"
 
 
 def choose(options: argparse.Namespace) -> Recipe:

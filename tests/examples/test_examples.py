@@ -68,6 +68,13 @@ def test_the_start_files_train_an_example(
         assert losses(run.output)[0] < 4.0, run.output  # bytes at random have 5.5
 
 
+def test_the_first_job_for_several_nodes_ends_near_ddps_loss() -> None:
+    line = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    output = execute([*line, "examples/gpt_ddp.py", *gpt(12, 40)], 240).checked().output
+    plain, with_auto = losses(output)
+    assert with_auto == pytest.approx(plain, abs=0.1), output
+
+
 def test_a_gpt_learns_by_diloco() -> None:
     output = in_ranks("gpt", *gpt(40, 80), "--method=diloco", "--period=10")
     assert losses(output)[0] < (3.5 if LONG else 4.0), output

@@ -22,6 +22,7 @@ from tests.examples.imagenet_worker import resumed_and_whole, run_with_tiny_mode
 from tests.examples.test_examples import needs_images, run_script
 from tests.support.harness import run_ranks
 from tests.support.preload import FRESH
+from tests.support.thoroughness import long
 
 pytestmark = needs_images
 BASELINES = "baseline", "fp16"
@@ -36,9 +37,9 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.parametrize(
     ("command", "measured"),
     [
-        pytest.param("runs/resnet\n", "quantization_error", marks=pytest.mark.horovod),
+        pytest.param("runs/resnet\n", "quantization_error", marks=[pytest.mark.horovod, long]),
         pytest.param("runs/dppf\n", "push", marks=pytest.mark.deepspeed),
-        pytest.param("runs/mpi\n", "quantization_error", marks=pytest.mark.mpi),
+        pytest.param("runs/mpi\n", "quantization_error", marks=[pytest.mark.mpi, long]),
         ("runs/vit\n", "quantization_error"),
     ],
     ids=["horovodrun", "deepspeed", "mpirun", "torchrun"],
@@ -113,10 +114,8 @@ def test_the_flags_in_the_table_select_their_methods_and_other_flags_a_default(r
     expected = {flags: flags.split()[1:2] for flags in (*listed, *of_the_last_row)}
     assert len(expected) == 11
     expected |= {
-        "--recipe=resnet50": ["quantized_gradients"],
-        "--recipe=vit_short": ["controlled_streaming"],
-        "--set=bits=8": ["quantized_gradients"],
-        "--set=tolerance=2": ["controlled_streaming"],
+        "--recipe=vit_short --set=link=3": ["quantized_gradients"],  # the choice of auto
+        "--set=link=300": ["low_rank_gradients"],
         "--period=2": ["local_sgd"],
     }
     run_ranks(2, _train_with_each, runs, [flags.split() for flags in expected], timeout=720)
@@ -128,7 +127,7 @@ def test_the_flags_in_the_table_select_their_methods_and_other_flags_a_default(r
 
 
 def _train_in_short_epochs(rank: int, images: Path, folder: Path) -> None:
-    flags = str(images), "--quick", "--epochs=2", "--iterations=2"
+    flags = str(images), "--quick", "--epochs=2", "--iterations=2", "--method=quantized_gradients"
     for words in resumed_and_whole(folder, *flags):
         run_with_tiny_model("imagenet", *words)
     short = sys.modules["imagenet_data"].ShortEpochs(DistributedSampler(range(20)), 4, seed=1)
