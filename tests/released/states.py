@@ -106,8 +106,12 @@ QUANTIZED = _FIRST_QUANTIZED | {
     "columns_two": OneBit(co.quantized_gradients(), True, 2, width=90),
     "columns_three": OneBit(co.quantized_gradients(), False, 3, width=90),
     "two_bits": OneBit(co.quantized_gradients(2, check_identical=False), True, 2, width=90),
+    "auto_four_bits": OneBit(co.auto(link=3), True, 2, width=90),
 }
 """They have the fields of a training in one bit, and DDP around the model."""
+FACTORED = {"factors": OneBit(co.low_rank_gradients(share=0.5), True, 2, width=64, depth=2)}
+"""Low-rank gradients. A sender's products, and so the later steps, differ between processors."""
+_COMPRESSED = ONE_BIT | QUANTIZED | FACTORED
 CONTROL = co.consensus_control("star", co.GradientNorm(0.01), (0.0, 1.0), accelerated=False)
 METHODS = {
     "frozen_midway": co.local_sgd(3, state="average"),
@@ -174,6 +178,11 @@ RELEASES = {
         *product((*_NEW_IN_0_8, "control_adam", "auto"), ("checkpoint", "pickle", "state_dict")),
         ("sharded", "fsdp"),
     ],
+    "0.9.0": [
+        *product(("columns_three", "auto_four_bits", "drift"), (*FORMS, "state_dict")),
+        *product((*FACTORED, "measured_share"), ("checkpoint", "pickle", "state_dict")),
+        ("sharded", "fsdp"),
+    ],
 }
 """What each archive holds: the name of a training, and the form in which it is loaded."""
 
@@ -184,7 +193,7 @@ def cases_of(release: str, workers: int) -> list[tuple[str, str]]:
 
 
 def workers_of(name: str) -> int:
-    return found.workers if (found := (ONE_BIT | QUANTIZED).get(name)) else RANKS
+    return found.workers if (found := _COMPRESSED.get(name)) else RANKS
 
 
 def reached_file(folder: Path, rank: int, workers: int) -> Path:
@@ -249,7 +258,7 @@ class Run:
 
 
 def start(name: str, loaded: dict[str, Any] | None = None) -> Run:
-    one_bit = (ONE_BIT | QUANTIZED).get(name)
+    one_bit = _COMPRESSED.get(name)
     model = network(one_bit.width, one_bit.depth) if one_bit else network()
     if one_bit and (one_bit.first or one_bit.method).keeps_workers_identical:
         model = DistributedDataParallel(model)

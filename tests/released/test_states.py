@@ -39,7 +39,8 @@ from tests.support.shared_jobs import needs, selected
 SAVED = [(release, *each) for release, cases in states.RELEASES.items() for each in cases]
 OF_AUTO = [case for case in SAVED if case[1] == "auto"]
 """These had chosen local steps, which ``auto()`` no longer takes."""
-CASES = [case for case in SAVED if case not in OF_AUTO]
+OF_FACTORS = [case for case in SAVED if case[1] in states.FACTORED]
+CASES = [case for case in SAVED if case not in OF_AUTO + OF_FACTORS]
 NEAR = {name: each.near for name, each in states.ONE_BIT.items() if each.near}
 """The trainings under control, whose decisions may improve."""
 LAGS = {("0.3.0", "control_three"): 0.16}
@@ -78,7 +79,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def earlier_rule(release: str, name: str) -> AbstractContextManager[Any] | None:
     """Return a context with the rule under which a training was saved, if that has changed."""
-    if release == "0.8.0":
+    if release in ("0.8.0", "0.9.0"):
         return None
     if name == UNSCALED:
         return without_column_scales()
@@ -253,6 +254,29 @@ def test_a_state_with_a_choice_of_auto_resumes_from_the_workers_mean(folder: Pat
     run_ranks(2, resume_auto, folder)
 
 
+def resume_factors(rank: int, folder: Path) -> None:
+    for release, name, form in OF_FACTORS:
+        place = folder / release
+        saved = torch.load(place / name / f"state-{rank}.pt")
+        run = states.load(place, name, form)
+        again = run.optimizer.state_dict()
+        assert same(run.model.state_dict(), saved["model"])
+        assert same(again["state"], saved["optimizer"]["state"])
+        before, now = (each["consensus"]["history"] for each in (saved["optimizer"], again))
+        ((_, residual),) = before["residuals"]["matrices"]
+        assert residual.any()
+        assert same(now["residuals"], before["residuals"]), (release, form)
+
+        start = run.numbers()
+        released = torch.load(states.reached_file(place, rank, 2))[name, form]
+        reached = run.train(states.END).numbers()
+        assert reached[:-2].dist(released[:-2]) < 0.2 * start[:-2].dist(released[:-2])
+
+
+def test_a_state_of_low_rank_gradients_opens_with_its_residuals(folder: Path) -> None:
+    run_ranks(2, resume_factors, folder)
+
+
 def resume_hook(rank: int, folder: Path) -> None:
     state = pickle.loads((folder / f"hook-{rank}.pickle").read_bytes())
     released = torch.load(folder / f"hook-{rank}.pt")
@@ -260,7 +284,7 @@ def resume_hook(rank: int, folder: Path) -> None:
     assert (states.hook_gradients(QuantizedState()) - released).abs().max() > 1e-4
 
 
-@pytest.mark.parametrize("release", ["0.5.0", "0.6.0", "0.7.0", "0.8.0"])
+@pytest.mark.parametrize("release", ["0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"])
 def test_a_released_state_of_the_hook_keeps_its_residuals(folder: Path, release: str) -> None:
     run_ranks(states.RANKS, resume_hook, folder / release)
 
