@@ -13,10 +13,11 @@ from benchmarks.gpu import __main__ as gpu
 from benchmarks.gpu import launcher_steps, links, losses, models, stacked, text
 from benchmarks.gpu.paced import Paced, batch_for
 from benchmarks.train.launch import choose_gpu
-from tests.benchmarks.marks import long
 from tests.support.preload import FRESH
+from tests.support.thoroughness import long
 
 
+@long
 def test_the_recommended_method_is_checked_without_a_gpu_through_the_same_code(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

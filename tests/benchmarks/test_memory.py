@@ -10,8 +10,8 @@ import torch
 import consensus_opt
 from benchmarks.common.launchers import ROOT
 from benchmarks.memory import __main__ as memory
-from tests.benchmarks.marks import long
 from tests.support.harness import run_ranks
+from tests.support.thoroughness import long
 
 M_MMAP_THRESHOLD = -3
 

@@ -22,8 +22,8 @@ from benchmarks.nodes import launchers as study
 from benchmarks.nodes.launch import launch
 from benchmarks.quality import real, runs
 from benchmarks.rounds import __main__ as rounds
-from tests.benchmarks.marks import long
 from tests.support.preload import FORKED
+from tests.support.thoroughness import long
 
 ROOT = Path(__file__).resolve().parents[2]
 BANDWIDTH = 100e6 / 8
@@ -222,6 +222,7 @@ def test_both_methods_are_timed_beside_the_all_reduce_of_the_launcher(job: str) 
 
 
 @pytest.mark.usefixtures("as_root")
+@long
 def test_muon_beside_adamw_reaches_the_loss_of_the_simulation_on_real_ranks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -33,9 +33,9 @@ from benchmarks.papers.comparisons import (
 from benchmarks.papers.tuning import TUNING_SEED
 from benchmarks.papers.workers import DataParallel, Quantized
 from consensus_opt import ConsensusOptimizer, quantized_gradients
-from tests.benchmarks.marks import long
 from tests.support.harness import run_ranks
 from tests.support.problems import flat
+from tests.support.thoroughness import long
 
 KEPT = Path(papers.__file__).parents[1] / "results" / "papers.json"
 SMALL = {"seed": 1, "lr": 0.01, "decay": 1e-3, "images": 16, "epochs": 4, "radius": 0.1}

@@ -9,6 +9,7 @@ import pytest
 
 from benchmarks.rounds import against, cpu_time, runs
 from benchmarks.rounds.__main__ import main
+from tests.support.thoroughness import long
 
 COUNTING = """
 class ConsensusOptimizer(ConsensusOptimizer):
@@ -35,6 +36,7 @@ def test_the_recommended_method_comes_first_and_all_send_the_bytes_of_their_form
     assert list(times["steps"]["torchrun"]) == [cpu_time.QUANTIZED, cpu_time.FP16]
 
 
+@long
 def test_half_of_the_rounds_are_those_of_the_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.sharded.__main__ import good, main
-from tests.benchmarks.marks import long
+from tests.support.thoroughness import long
 
 
 @pytest.mark.parametrize(

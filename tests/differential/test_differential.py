@@ -19,7 +19,7 @@ from tests.support.launchers import launch
 from tests.support.thoroughness import LONG, time_limit
 
 SHORT = range(15)
-JOBS = [SHORT[:5], SHORT[5:], *(range(first, first + 50) for first in range(100, 400, 50) if LONG)]
+JOBS = [SHORT, *(range(first, first + 50) for first in range(100, 400, 50) if LONG)]
 LAUNCHERS = [
     "torchrun",
     pytest.param("horovodrun-gloo", marks=pytest.mark.horovod),

@@ -33,6 +33,7 @@ from consensus_opt.prefix.options import Options, read_method
 from tests.support.harness import run_ranks
 from tests.support.launchers import Checks, run_checks
 from tests.support.shared_jobs import selected
+from tests.support.thoroughness import long
 
 CHECKS = Checks()
 STEPS = 9
@@ -435,7 +436,7 @@ def with_the_prefix(rank: int, method: str, names: list[str]) -> Any:
         return run_checks(rank, {name: CHECKS[name] for name in names})
 
 
-@pytest.fixture(scope="module", params=METHODS)
+@pytest.fixture(scope="module", params=[METHODS[0], pytest.param(METHODS[1], marks=long)])
 def outcomes(request: pytest.FixtureRequest) -> list[Any]:
     return run_ranks(2, with_the_prefix, request.param, selected(request, CHECKS, "name"))
 

@@ -11,6 +11,7 @@ from consensus_opt import consensus_control
 from consensus_opt.prefix.options import Options
 from tests.prefix import RUN
 from tests.prefix.test_launchers import BIN, START, lines_of, output_of
+from tests.support.thoroughness import long
 
 PYTHON = [sys.executable, "-m", "tests.prefix.applications_with_method"]
 DPPF = "--method=dppf(2, lam=0.01)"
@@ -55,7 +56,9 @@ def test_nodes_of_several_ranks_fall_back_to_horovod(tmp_path: Path) -> None:
 
 
 @pytest.mark.horovod
-@pytest.mark.parametrize("method", ["dppf(4, lam=0.01)", "gossip_sgd(ring)"])
+@pytest.mark.parametrize(
+    "method", [pytest.param("dppf(4, lam=0.01)", marks=long), "gossip_sgd(ring)"]
+)
 def test_after_horovods_join_all_ranks_have_the_present_mean(method: str, tmp_path: Path) -> None:
     launcher = BIN / "horovodrun", "--gloo", "-np", 2, "-H", "localhost:2"
     command = *launcher, *PYTHON, "uneven_horovod", tmp_path
@@ -79,6 +82,7 @@ def test_the_common_model_and_the_scripts_hooks_outlive_a_reset_of_horovod(tmp_p
 
 @pytest.mark.mpi
 @pytest.mark.horovod
+@long
 def test_horovod_takes_local_steps_under_mpirun(tmp_path: Path) -> None:
     flags = DPPF, "--total-steps=7", f"--records={tmp_path}/run.jsonl"
     output = output_of(*RUN, *flags, "mpirun", "-n", 2, *PYTHON, "horovod", tmp_path)

@@ -17,6 +17,7 @@ from tests.benchmarks.test_network import as_root  # noqa: F401
 from tests.prefix import RUN
 from tests.prefix.test_launchers import BIN, lines_of, output_of
 from tests.support.preload import FRESH
+from tests.support.thoroughness import long
 
 MODULE = "tests.prefix.watched_applications"
 PYTHON = [sys.executable, "-m", MODULE]
@@ -26,7 +27,7 @@ def rows_of(path: Path) -> list[dict[str, str]]:
     return list(csv.DictReader(path.read_text().splitlines()))
 
 
-@pytest.mark.parametrize("method", ["auto", "auto(link=30)", "wrapped"])
+@pytest.mark.parametrize("method", ["auto", pytest.param("auto(link=30)", marks=long), "wrapped"])
 def test_a_healthy_job_logs_its_start_its_choice_and_its_summary(method: str) -> None:
     prefix = [] if method == "wrapped" else [*RUN, f"--method={method}", "--total-steps=80", "--"]
     launcher = BIN / "torchrun", "--standalone", "--nproc-per-node", 2
@@ -96,7 +97,7 @@ def test_the_calls_of_horovod_show_a_slow_machine_and_count_as_bytes(tmp_path: P
     assert float(Quantity(counted)) == pytest.approx(8e6, rel=0.1)
 
 
-@pytest.mark.parametrize(("method", "ranks"), [("auto", 1), ("dppf", 2)])
+@pytest.mark.parametrize(("method", "ranks"), [("auto", 1), pytest.param("dppf", 2, marks=long)])
 def test_the_bytes_of_the_summary_are_those_of_the_interface(
     as_root: None,  # noqa: F811
     method: str,

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from consensus_opt.backends.lifelines import PATIENCE
-from tests.benchmarks.marks import long
 from tests.benchmarks.test_network import as_root  # noqa: F401
 from tests.spot.machines import command_on_page, rented
 from tests.spot.test_lost_machines import BANDWIDTH, START, held_out_loss
+from tests.support.thoroughness import long
 
 pytestmark = [pytest.mark.usefixtures("as_root"), long]
 VARIABLES = {PATIENCE: "5", "HOROVOD_CYCLE_TIME": "8"}

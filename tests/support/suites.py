@@ -1,17 +1,12 @@
-"""pytest's option ``--suite``: CI runs the quick tests and then the rest, but no extra ones."""
+"""pytest's option ``--suite``: CI runs the quick tests, and then the rest."""
 
 import re
 from pathlib import Path
 
 import pytest
 
-
-def _entries(file: str) -> list[str]:
-    lines = (Path(__file__).parents[1] / file).read_text().splitlines()
-    return [line for line in lines if line and not line.startswith("#")]
-
-
-QUICK, EXTRA = _entries("quick.txt"), _entries("extra.txt")
+_LINES = (Path(__file__).parents[1] / "quick.txt").read_text().splitlines()
+QUICK = [line for line in _LINES if line and not line.startswith("#")]
 COLLECTED = pytest.StashKey[list[str]]()
 """The names of all collected tests, before any is deselected."""
 
@@ -24,14 +19,12 @@ def matches(entry: str, name: str) -> bool:
 
 def suite_of(test: pytest.Item) -> str:
     is_listed = any(matches(entry, test.nodeid) for entry in QUICK)
-    if is_listed and not test.get_closest_marker("slow"):
-        return "quick"
-    return "extra" if any(matches(entry, test.nodeid) for entry in EXTRA) else "rest"
+    return "quick" if is_listed and not test.get_closest_marker("slow") else "rest"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    text = "run the tests of tests/quick.txt, of tests/extra.txt, the rest, or all (the default)"
-    parser.addoption("--suite", choices=["quick", "rest", "extra", "all"], default="all", help=text)
+    text = "run the tests of tests/quick.txt, the rest, or all (the default)"
+    parser.addoption("--suite", choices=["quick", "rest", "all"], default="all", help=text)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -9,11 +9,14 @@ from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
+import pytest
 import torch
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 LONG = os.environ.get("CONSENSUS_OPT_LONG") == "1"
+long = pytest.mark.skipif(not LONG, reason="a long variant of other tests; run make test-long")
+"""Marks a job that repeats what shorter ones cover, with another launcher, method or size."""
 SEED = 271828
 """No test chooses this seed, so none draws the same numbers twice by accident."""
 

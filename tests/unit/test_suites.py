@@ -1,4 +1,4 @@
-"""The three suites make up all tests, and a shared job runs what was selected."""
+"""The two suites make up all tests, and a shared job runs what was selected."""
 
 import pytest
 
@@ -26,8 +26,7 @@ def test_each_entry_of_a_suite_names_a_test(pytestconfig: pytest.Config) -> None
     """Otherwise a test that is renamed would leave the suite unnoticed."""
     has_collected_all = pytestconfig.args == ["tests"]
     collected = pytestconfig.stash[suites.COLLECTED]
-    is_quick = pytestconfig.getoption("--suite") == "quick"  # which collects only its own files
-    for entry in suites.QUICK if is_quick else (*suites.QUICK, *suites.EXTRA):
+    for entry in suites.QUICK:
         assert (pytestconfig.rootpath / entry.partition("::")[0]).exists(), entry
         if has_collected_all:
             assert any(suites.matches(entry, name) for name in collected), entry
@@ -35,13 +34,12 @@ def test_each_entry_of_a_suite_names_a_test(pytestconfig: pytest.Config) -> None
 
 @pytest.mark.parametrize(
     ("suite", "expected"),
-    [("quick", {"listed"}), ("rest", {"other", "elsewhere"}), ("extra", {"listed_but_slow"})],
+    [("quick", {"listed"}), ("rest", {"other", "elsewhere", "listed_but_slow"})],
 )
 def test_each_test_is_in_one_suite(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch, suite: str, expected: set[str]
 ) -> None:
     monkeypatch.setattr(suites, "QUICK", ["test_first.py::*listed"])
-    monkeypatch.setattr(suites, "EXTRA", ["test_first.py::test_listed"])
     pytester.makeini("[pytest]\nmarkers = slow")
     pytester.makepyfile(
         test_first="""

@@ -20,21 +20,15 @@ from tests.differential.changes.scenarios import SCENARIOS
 from tests.support.launchers import RARE_CYCLES, launch
 from tests.support.thoroughness import LONG, time_limit
 
-JOBS: dict[str, tuple[str, dict[str, range]]] = {
-    "torch": ("torchrun", {"DDP": range(4), "late DDP": range(4, 8), "FSDP2": range(8, 12)}),
-    "mpi": ("mpirun", {"MPI": range(12, 16)}),
-    "horovod": ("horovodrun-gloo", {"Horovod": range(16, 20)}),
-    "deepspeed": (
-        "torchrun",
-        {f"ZeRO {stage}": range(21 + 2 * stage, 23 + 2 * stage) for stage in range(4)},
-    ),
-    "frameworks": (
-        "torchrun",
-        {"Accelerate": range(28, 32), "Trainer": range(32, 35), "Lightning": range(36, 39)},
-    ),
+JOBS: dict[str, tuple[str, dict[str, int]]] = {
+    "torch": ("torchrun", {"DDP": 0, "late DDP": 4, "FSDP2": 8}),
+    "mpi": ("mpirun", {"MPI": 12}),
+    "horovod": ("horovodrun-gloo", {"Horovod": 16}),
+    "deepspeed": ("torchrun", {f"ZeRO {stage}": 22 + 2 * stage for stage in range(4)}),
+    "frameworks": ("torchrun", {"Accelerate": 28, "Trainer": 32, "Lightning": 36}),
 }
-"""For each job its launcher, and the seeds of each engine in it."""
-MORE = range(100, 112) if LONG else ()
+"""For each job its launcher, and the seed of each engine in it."""
+MORE = range(100, 115) if LONG else ()
 JOB_OF = {engine: job for job, (_, engines) in JOBS.items() for engine in engines}
 
 
@@ -44,7 +38,7 @@ def case(engine: str, seed: int | str) -> Any:
     return pytest.param(job, engine, seed, marks=marks, id=f"{engine}-{seed}")
 
 
-CASES = [case(each, seed) for each, job in JOB_OF.items() for seed in (*JOBS[job][1][each], *MORE)]
+CASES = [case(each, seed) for each, job in JOB_OF.items() for seed in (JOBS[job][1][each], *MORE)]
 OTHERS = [case(each, name) for name, (_, engines) in SCENARIOS.items() for each in engines]
 
 

@@ -16,13 +16,13 @@ from tests.differential.habits.scripts import FALLBACKS, Outcome, Script, draw
 from tests.support.launchers import launch
 from tests.support.thoroughness import LONG, time_limit
 
-JOBS: dict[str, tuple[str, dict[str, int]]] = {
-    "torch": ("torchrun", {"DDP": 9, "FSDP2": 4}),
-    "horovod": ("horovodrun-gloo", {"Horovod": 7}),
-    "deepspeed": ("torchrun", {f"ZeRO {stage}": 2 for stage in range(4)}),
-    "frameworks": ("torchrun", {"Accelerate": 3, "Trainer": 4, "Lightning": 4}),
+JOBS: dict[str, tuple[str, list[str]]] = {
+    "torch": ("torchrun", ["DDP", "FSDP2"]),
+    "horovod": ("horovodrun-gloo", ["Horovod"]),
+    "deepspeed": ("torchrun", [f"ZeRO {stage}" for stage in range(4)]),
+    "frameworks": ("torchrun", ["Accelerate", "Trainer", "Lightning"]),
 }
-"""For each job its launcher, and the number of scripts for each engine in it."""
+"""For each job its launcher, and its engines."""
 CASES = [
     pytest.param(
         job,
@@ -32,8 +32,8 @@ CASES = [
         id=f"{engine}-{seed}",
     )
     for job, (_, engines) in JOBS.items()
-    for engine, count in engines.items()
-    for seed in range(count + 12 * LONG)
+    for engine in engines
+    for seed in range(16 if LONG else 1)
 ]
 
 

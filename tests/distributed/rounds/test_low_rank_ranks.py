@@ -20,6 +20,7 @@ from consensus_opt.integrations.torch_distributed import TorchTransport
 from consensus_opt.transports import HierarchicalTransport
 from tests.support.harness import run_ranks
 from tests.support.low_rank import Run, assert_one_reference, low_rank
+from tests.support.thoroughness import long
 
 METHODS = low_rank(share=0.25), low_rank(max_bytes=1500), low_rank(share=0.125, round_trip=3)
 
@@ -48,7 +49,7 @@ def as_workers(rank: int) -> None:
         assert uneven.optimizer.clock == 4 * workers
 
 
-@pytest.mark.parametrize("ranks", [2, 3])
+@pytest.mark.parametrize("ranks", [pytest.param(2, marks=long), 3])
 def test_ranks_keep_one_reference_resume_and_join(ranks: int) -> None:
     run_ranks(ranks, as_workers)
 

@@ -14,13 +14,14 @@ from consensus_opt.integrations.torch_distributed import TorchTransport
 from consensus_opt.transports import HierarchicalTransport
 from tests.support import one_bit
 from tests.support.harness import run_ranks
+from tests.support.thoroughness import long
 
 
 def as_ranks(rank: int) -> None:
     one_bit.assert_as_simulated(ConsensusOptimizer, rank, dist.get_world_size())
 
 
-@pytest.mark.parametrize("ranks", [2, 3])
+@pytest.mark.parametrize("ranks", [2, pytest.param(3, marks=long)])
 def test_ranks_follow_the_simulation_and_resume(ranks: int) -> None:
     run_ranks(ranks, as_ranks)
 

@@ -11,6 +11,7 @@ from consensus_opt import quantized_gradients
 from consensus_opt.verify import rows
 from consensus_opt.verify.job import replica_size_for
 from consensus_opt.verify.model import CPU, PASSES, Data, Task
+from tests.support.thoroughness import long
 
 PATIENT = "--timeout=150"  # on a busy machine ranks start far apart
 LAUNCHERS = "torchrun", "deepspeed", "mpirun", "horovodrun"
@@ -41,17 +42,20 @@ def with_fault(fault: str, *options: str) -> str:
     ("launcher", "ranks", "names", "passed", "not_run"),
     [
         ("torchrun", 4, ["DDP", "FSDP2", "MPI"], 17, 7),
-        pytest.param("deepspeed", 4, ["ZeRO", "DeepSpeed"], 13, 0, marks=pytest.mark.deepspeed),
-        pytest.param("mpirun", 3, ["MPI", HOOK, AUTO], 8, 1, marks=pytest.mark.mpi),
-        pytest.param("horovodrun-gloo", 2, ["Horovod", HOOK], 9, 2, marks=pytest.mark.horovod),
-        ("torchrun", 4, ["FSDP2: local steps", "FSDP2: low"], 2, 0),
+        pytest.param(
+            "deepspeed", 4, ["ZeRO", "DeepSpeed"], 13, 0, marks=[pytest.mark.deepspeed, long]
+        ),
+        pytest.param("mpirun", 3, ["MPI", HOOK, AUTO], 8, 1, marks=[pytest.mark.mpi, long]),
+        pytest.param(
+            "horovodrun-gloo", 2, ["Horovod", HOOK], 9, 2, marks=[pytest.mark.horovod, long]
+        ),
         pytest.param("deepspeed", 2, ["ZeRO: local steps"], 1, 0, marks=pytest.mark.deepspeed),
         pytest.param("mpirun", 2, ["MPI: DPPF", "MPI: low"], 2, 0, marks=pytest.mark.mpi),
         pytest.param(
             "horovodrun-gloo", 2, ["Horovod: DPPF", "Horovod: low"], 2, 0, marks=pytest.mark.horovod
         ),
     ],
-    ids=[*LAUNCHERS, *(f"{name}-one row" for name in LAUNCHERS)],
+    ids=[*LAUNCHERS, *(f"{name}-one row" for name in LAUNCHERS[1:])],
 )
 def test_it_passes_under_each_launcher(
     launcher: str, ranks: int, names: list[str], passed: int, not_run: int
