@@ -213,10 +213,13 @@ class Exchange:
 
     def _own_residuals(self) -> ErrorFeedback:
         """Return the residuals, after dropping any that were made for other bits or ranks."""
+        self._drop_foreign_residuals()
+        return self._residuals
+
+    def _drop_foreign_residuals(self) -> None:
         if self._residuals_of != self._key:  # they were loaded from another rank, or another job
             self._residuals_of = self._key
             self._residuals = ErrorFeedback(Residuals(), Residuals())
-        return self._residuals
 
     def _zero_sums(self, layout: Layout) -> Tensor | None:
         """Return the zeros to which a bucket adds its squared norms, or None if it measures none.

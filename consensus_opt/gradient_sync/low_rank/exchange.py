@@ -116,6 +116,11 @@ class LowRankExchange(Exchange):
             whole = self._layout(gradients, device)
             self._free_residuals(set(whole.residual_names) - set(plan.layout.residual_names))
 
+    def _drop_foreign_residuals(self) -> None:
+        if self._residuals_of != self._key:
+            self._loaded.clear()
+        super()._drop_foreign_residuals()
+
     def _free_residuals(self, names: Iterable[str]) -> None:
         for name in names:
             for residuals in self._residuals:
@@ -315,8 +320,9 @@ class LowRankExchange(Exchange):
         """
         super().load(saved)
         self._loaded_age: int = (saved or {}).get("age", 0)
-        is_own = saved is not None and saved["of"] == self._key
-        self._loaded: dict[str, Tensor] = dict((saved or {}).get("matrices", ()) if is_own else ())
+        self._loaded: dict[str, Tensor] = dict((saved or {}).get("matrices", ()))
+        if self._groups:  # an unpickled exchange has none, and does not know its rank yet
+            self._drop_foreign_residuals()
         for group in self._groups:
             for name, residual in group.residuals().items():
                 values = self._loaded.pop(name, None)
