@@ -7,7 +7,7 @@ and after a load it follows in the next step.
 """
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import ref
 
 import torch
@@ -34,9 +34,6 @@ from consensus_opt.worker.parameters import Inventory
 from consensus_opt.worker.saved_state import METHOD
 from consensus_opt.worker.worker import Worker
 
-if TYPE_CHECKING:
-    from consensus_opt.optimizer import ConsensusOptimizer
-
 
 def worker_for(
     inventory: Inventory, method: Method, rounds: Callable[[Inventory, Method], Worker] = Rounds
@@ -62,7 +59,7 @@ class MethodChanges:
     _scalers: Sequence[ref[GradScaler]] | None = None
     _loads: Loads | None = None
 
-    def __init__(self, optimizer: ConsensusOptimizer, connection: Connection) -> None:
+    def __init__(self, optimizer: Any, connection: Connection) -> None:
         self._optimizer: Callable[[], Any] = ref(optimizer)
         self._workers: Workers = optimizer.workers
         self._mean_model: MeanModel = optimizer.mean_model

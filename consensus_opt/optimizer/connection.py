@@ -1,6 +1,6 @@
 """How a ConsensusOptimizer finds the other workers."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import ref
 
 from torch.optim import Optimizer
@@ -12,9 +12,6 @@ from consensus_opt.backends.replica_size import ReplicaSize
 from consensus_opt.gradient_sync.routes import find_route
 from consensus_opt.optimizer.views import Workers
 from consensus_opt.transports.transport import Transport
-
-if TYPE_CHECKING:
-    from consensus_opt.optimizer import ConsensusOptimizer
 
 _ROUNDS_OF: Any = WeakIdKeyDictionary()
 """For each inner optimizer, who has last wrapped it with a method that lets the workers differ.
@@ -39,11 +36,9 @@ class Connection:
     timeout: float | None = None
     replica_size: ReplicaSize = None
 
-    def __init__(
-        self, optimizer: ConsensusOptimizer, workers: Workers, is_scripts_own: bool
-    ) -> None:
+    def __init__(self, optimizer: Any, workers: Workers, is_scripts_own: bool) -> None:
         self._optimizer = ref(optimizer)
-        self._inner: object = optimizer.inner  # under DeepSpeed it need not be an Optimizer
+        self._inner = optimizer.inner
         self._workers = workers
         self._is_scripts_own = is_scripts_own
 

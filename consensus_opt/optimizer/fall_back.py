@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Any
 from weakref import proxy
 
 import torch
@@ -16,9 +16,6 @@ from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.rounds.side_by_side import Member
 from consensus_opt.transports.link import largest
 from consensus_opt.worker.handshake import Call
-
-if TYPE_CHECKING:
-    from consensus_opt.optimizer import ConsensusOptimizer
 
 
 class FallBack:
@@ -35,9 +32,7 @@ class FallBack:
     on_risk: Callable[[str], None] | None = None
     _member: Member | None = None
 
-    def __init__(
-        self, optimizer: ConsensusOptimizer, workers: Workers, changes: MethodChanges
-    ) -> None:
+    def __init__(self, optimizer: Any, workers: Workers, changes: MethodChanges) -> None:
         self._optimizer = proxy(optimizer)
         self._workers = workers
         self._changes = changes

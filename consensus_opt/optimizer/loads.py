@@ -8,17 +8,16 @@ again, which must change nothing.
 import math
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from consensus_opt.compression.checksums import checksum
+from consensus_opt.optimizer.mean_model.average import MeanModel
+from consensus_opt.optimizer.views import Workers
 from consensus_opt.patching import WeakHook
 from consensus_opt.rounds.streaming.writes import is_routine_load
-
-if TYPE_CHECKING:
-    from consensus_opt.optimizer import ConsensusOptimizer
 
 
 class Loads:
@@ -27,9 +26,10 @@ class Loads:
     The optimizer's hooks keep this object alive.
     """
 
-    def __init__(self, optimizer: ConsensusOptimizer, model: Any) -> None:
-        self._engine = optimizer.workers.engine
-        self._mean_model = optimizer.mean_model
+    def __init__(self, optimizer: Any, model: Any) -> None:
+        self._workers: Workers = optimizer.workers
+        self._engine = self._workers.engine
+        self._mean_model: MeanModel = optimizer.mean_model
         self._weights: list[int] | None = None  # checksums from before the first load
         self._has_state = False
         self._loaded_at = -math.inf
@@ -57,18 +57,22 @@ class Loads:
         self._weights = None
         self._has_state = False
 
-    def _before_step(self, optimizer: ConsensusOptimizer, *_: object) -> None:
+    def _before_step(self, *_: object) -> None:
         if self._mean_model.in_place is not None:
             return
         if self._changed() and not self._has_state:
-            steps = optimizer.clock - self._loaded_at
-            rounds = optimizer.workers.rounds
-            if rounds is None or not is_routine_load(
-                optimizer.method, rounds.state.steering, steps
-            ):
-                optimizer.reset_memory()
-            self._loaded_at = optimizer.clock
+            if not self._is_routine():
+                self._workers.own.reset_memory()
+            self._loaded_at = self._workers.state.clock
         self.clear()
+
+    def _is_routine(self) -> bool:
+        """Tell whether the script loads so often that resets would keep a streamed method idle."""
+        rounds = self._workers.rounds
+        if rounds is None:
+            return False
+        steps = rounds.state.clock - self._loaded_at
+        return is_routine_load(rounds.context.method, rounds.state.steering, steps)
 
     def _changed(self) -> bool:
         return self._weights is not None and self._weights != self._checksums()

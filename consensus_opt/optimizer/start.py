@@ -1,7 +1,7 @@
 """Gives all workers rank 0's values: in the constructor, and in models that are added later."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import Any
 from warnings import warn
 from weakref import proxy
 
@@ -15,9 +15,6 @@ from consensus_opt.worker.broadcast import Broadcast
 from consensus_opt.worker.engine import Engine
 from consensus_opt.worker.worker import Worker
 
-if TYPE_CHECKING:
-    from consensus_opt.optimizer import ConsensusOptimizer
-
 _LEFT_APART = (
     "an earlier ConsensusOptimizer has left the workers apart, and a new one would keep only "
     "worker 0's weights. To go on from their mean, write optimizer.set_method(method) instead, or "
@@ -28,7 +25,7 @@ _LEFT_APART = (
 class Start:
     """Broadcasts the values of one optimizer and its models, up to its first step."""
 
-    def __init__(self, optimizer: ConsensusOptimizer) -> None:
+    def __init__(self, optimizer: Any) -> None:
         self._optimizer = proxy(optimizer)
         self._is_over = False
         # For each tensor of an added model that a broadcast has changed: the tensor, its earlier

@@ -9,7 +9,7 @@ import time
 from collections import deque
 from collections.abc import Iterator, Sequence
 from statistics import median
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch.optim.lr_scheduler import ChainedScheduler
@@ -20,15 +20,12 @@ from consensus_opt.rounds.rounds import Rounds
 from consensus_opt.transports.raise_on_all_ranks import gather_numbers
 from consensus_opt.worker.worker import Worker
 
-if TYPE_CHECKING:
-    from consensus_opt.optimizer import ConsensusOptimizer
-
 _NO_SKIP_SHARE = 0.9
 """A worker with time for this share of the steps skips none: identical nodes vary that much."""
 
 
 def steps(
-    optimizer: ConsensusOptimizer,
+    optimizer: Any,
     stop: int,
     stateful: Sequence[Any],
     by_time: bool | float,
@@ -75,12 +72,7 @@ class _ByTime:
     """Measures this worker's steps, and skips those for which a period has no time."""
 
     def __init__(
-        self,
-        optimizer: ConsensusOptimizer,
-        stateful: Sequence[Any],
-        seconds: float | None,
-        stop: int,
-        every: int,
+        self, optimizer: Any, stateful: Sequence[Any], seconds: float | None, stop: int, every: int
     ) -> None:
         self._workers: Workers = optimizer.workers
         self._seconds = seconds

@@ -68,19 +68,18 @@ class LoadedWeights(Loads):
             self._consensus.reset_memory()
 
     def _before_save(self, _: object) -> None:
-        optimizer = self._consensus
-        if optimizer.method.keeps and self._changed() and not self._has_state:
+        if self._consensus.method.keeps and self._changed() and not self._has_state:
             warn(
                 "a checkpoint of weights that were just loaded resets the outer optimizer or the "
                 "centre; to save other weights in between, call engine.save_16bit_model()",
                 stacklevel=1,
             )
-        self._before_step(optimizer)
+        self._before_step()
 
-    def _before_step(self, optimizer: ConsensusOptimizer, *_: object) -> None:
+    def _before_step(self, *_: object) -> None:
         if self._masters_follow and self._mean_model.in_place is None:
             self._copy_to_masters()
-        super()._before_step(optimizer)
+        super()._before_step()
 
 
 class WrittenWeights:

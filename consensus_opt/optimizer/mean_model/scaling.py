@@ -1,7 +1,7 @@
 """Scales each layer to a Frobenius norm of 1, as DPPF's paper does before it measures sharpness."""
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -11,13 +11,8 @@ from consensus_opt.optimizer.views import Workers
 from consensus_opt.transports.raise_on_all_ranks import check_equally_many
 from consensus_opt.transports.transport import total
 
-if TYPE_CHECKING:
-    from consensus_opt.optimizer import ConsensusOptimizer
 
-
-def layer_sizes(
-    optimizer: ConsensusOptimizer, normalize: bool | nn.Module, buffers: Buffers
-) -> list[list[int]]:
+def layer_sizes(optimizer: Any, normalize: bool | nn.Module, buffers: Buffers) -> list[list[int]]:
     """Return for each trained parameter the sizes of the layers that it contains.
 
     ``normalize`` is True if each parameter is a layer. If a single flat parameter holds all layers,
