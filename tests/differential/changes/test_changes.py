@@ -21,11 +21,11 @@ from tests.support.launchers import RARE_CYCLES, launch
 from tests.support.thoroughness import LONG, time_limit
 
 JOBS: dict[str, tuple[str, dict[str, int]]] = {
-    "torch": ("torchrun", {"DDP": 0, "late DDP": 4, "FSDP2": 8}),
-    "mpi": ("mpirun", {"MPI": 12}),
-    "horovod": ("horovodrun-gloo", {"Horovod": 16}),
-    "deepspeed": ("torchrun", {f"ZeRO {stage}": 22 + 2 * stage for stage in range(4)}),
-    "frameworks": ("torchrun", {"Accelerate": 28, "Trainer": 32, "Lightning": 36}),
+    "torch": ("torchrun", {"DDP": 0, "late DDP": 7, "FSDP2": 10}),
+    "mpi": ("mpirun", {"MPI": 13}),
+    "horovod": ("horovodrun-gloo", {"Horovod": 18}),
+    "deepspeed": ("torchrun", {"ZeRO 0": 22, "ZeRO 1": 23, "ZeRO 2": 25, "ZeRO 3": 28}),
+    "frameworks": ("torchrun", {"Accelerate": 31, "Trainer": 32, "Lightning": 37}),
 }
 """For each job its launcher, and the seed of each engine in it."""
 MORE = range(100, 115) if LONG else ()
@@ -119,7 +119,7 @@ def assert_near(found: Tensor, expected: Tensor, name: str, tolerance: float, pl
 
 
 def test_the_short_run_draws_every_kind_of_change() -> None:
-    seeds = {seed for _, engines in JOBS.values() for each in engines.values() for seed in each}
+    seeds = {seed for _, engines in JOBS.values() for seed in engines.values()}
     plans = [draw(seed, can_overflow=True) for seed in seeds]
     pairs = {pair for each in plans for pair in pairwise([each.first, *each.changes.values()])}
     assert {first for first, _ in pairs} == {second for _, second in pairs} == set(METHODS)

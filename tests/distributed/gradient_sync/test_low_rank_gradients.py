@@ -35,6 +35,8 @@ from tests.support.low_rank_gradients import (
 )
 
 STEPS = 60
+SHARE = 1
+"""Fixes the ranks in the shortest jobs, in which control would send these matrices whole."""
 FACTORS = 1 / 12
 """A step with factors sends less than this share of DDP's bytes, and one in 4 bits 1/7."""
 
@@ -335,7 +337,7 @@ def step_with_cache(job: Job, step: int) -> None:
 
 def passes(rank: int) -> Tensor:
     net = Interruptible()
-    job = Job(rank, low_rank_gradients(), net)
+    job = Job(rank, low_rank_gradients(share=SHARE), net)
     job.train(partial(step_with_cache, job), steps=12)
     true, weight = job.weights, net.layers[0].weight
     x, _ = batch(0, 0)
@@ -373,7 +375,7 @@ def test_offsets_exist_only_inside_training_passes_also_after_an_error() -> None
 
 def evaluations_in_training_mode(rank: int) -> None:
     net = Interruptible()
-    job = Job(rank, low_rank_gradients(), net).train(steps=12)
+    job = Job(rank, low_rank_gradients(share=SHARE), net).train(steps=12)
     x, _ = batch(0, 0)
     for step, without_gradients in enumerate([torch.no_grad, torch.inference_mode], 12):
         with without_gradients():
@@ -391,7 +393,7 @@ def test_an_evaluation_without_eval_gets_no_offsets() -> None:
 
 def later_stage(rank: int) -> None:
     net = Interruptible()
-    job = Job(rank, low_rank_gradients(), net).train(steps=12)
+    job = Job(rank, low_rank_gradients(share=SHARE), net).train(steps=12)
     with job.model.no_sync():  # the method lives on, but gets no more gradients
         for step in range(6):
             job.loss(step).backward()
@@ -406,9 +408,9 @@ def test_offsets_end_soon_after_the_last_exchange() -> None:
 def hook_and_nodes(rank: int) -> list[Tensor]:
     found = []
     for size in 1, 2:
-        wrapped = Job(rank, low_rank_gradients(), size=size).train(steps=20)
+        wrapped = Job(rank, low_rank_gradients(share=SHARE), size=size).train(steps=20)
         hooked = Job(rank, None)
-        hooked.model.register_comm_hook(LowRankState(replica_size=size), low_rank_hook)
+        hooked.model.register_comm_hook(LowRankState(share=SHARE, replica_size=size), low_rank_hook)
         assert torch.equal(hooked.train(steps=20).weights, wrapped.weights)
         assert wrapped.share < FACTORS
         found.append(wrapped.weights)
