@@ -12,6 +12,7 @@ from benchmarks.common.launchers import ROOT
 from benchmarks.common.tasks import LANGUAGE_MODEL
 from benchmarks.demo import comparison as demo
 from benchmarks.network import loopback
+from tests.support.thoroughness import long
 
 
 def test_the_language_model_does_not_see_what_it_predicts() -> None:
@@ -32,6 +33,7 @@ def test_make_run_shows_the_decision_and_both_losses() -> None:
     assert with_auto == pytest.approx(plain, abs=0.1)
 
 
+@long
 def test_without_a_private_network_the_demo_promises_no_gain(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

@@ -12,13 +12,14 @@ from torch import Tensor
 from benchmarks.parity import __main__ as parity
 from benchmarks.parity.runs import QUANTIZED, RECOMMENDED
 from tests.support.problems import same
+from tests.support.thoroughness import long
 
 STEPS = 8  # local_sgd(4) ends with a round
 LAUNCHERS = [
     "torchrun",
     pytest.param("mpirun", marks=pytest.mark.mpi),
     pytest.param("horovodrun-gloo", marks=pytest.mark.horovod),
-    pytest.param("horovodrun-mpi", marks=[pytest.mark.horovod, pytest.mark.mpi]),
+    pytest.param("horovodrun-mpi", marks=[pytest.mark.horovod, pytest.mark.mpi, long]),
     pytest.param("deepspeed", marks=pytest.mark.deepspeed),
 ]
 

@@ -17,7 +17,7 @@ from benchmarks.common.launchers import ROOT, execute, free_port
 from benchmarks.nodes.launch import VISION
 from tests.support.harness import run_ranks
 from tests.support.preload import FRESH_RANK_0
-from tests.support.thoroughness import LONG, time_limit
+from tests.support.thoroughness import LONG, long, time_limit
 
 EXAMPLES = ROOT / "examples"
 TEXT = str(ROOT / "CONTRIBUTING.md")
@@ -40,7 +40,7 @@ def gpt(short: int, long: int) -> list[str]:
     ("launcher", "script", "arguments"),
     [
         ("torchrun", "digits", []),
-        pytest.param("mpirun", "digits", [], marks=pytest.mark.mpi),
+        pytest.param("mpirun", "digits", [], marks=[pytest.mark.mpi, long]),
         pytest.param(
             "horovodrun",
             "gpt_horovod",

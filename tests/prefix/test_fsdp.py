@@ -36,6 +36,7 @@ from tests.prefix.test_launchers import BIN, output_of
 from tests.support.harness import run_ranks
 from tests.support.problems import flat, loss_of
 from tests.support.quantized import network
+from tests.support.thoroughness import long
 
 STEPS = 6
 PERIOD = 4
@@ -429,6 +430,7 @@ def test_local_steps_with_a_meta_model_an_obstacle_an_overflow_and_a_divide_fact
     run_ranks(2, with_special_cases)
 
 
+@long
 def test_trainer_trains_and_resumes_behind_the_prefix(tmp_path: Path) -> None:
     prefix = *RUN, "--method", "dppf(period=2)", "--replica-size", 1, "--"
     torchrun = BIN / "torchrun", "--standalone", "--nproc-per-node", 2

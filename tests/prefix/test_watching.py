@@ -32,7 +32,9 @@ def test_a_healthy_job_logs_its_start_its_choice_and_its_summary(method: str) ->
     prefix = [] if method == "wrapped" else [*RUN, f"--method={method}", "--total-steps=80", "--"]
     launcher = BIN / "torchrun", "--standalone", "--nproc-per-node", 2
     output = output_of(*prefix, *launcher, "-m", "tests.prefix.healthy_script", method)
-    start, *choices, ending, time, link, model = re.findall("consensus_opt: (.+)", output)
+    # The advice on waiting depends on the clock: on busy cores, the ranks do wait for each other.
+    lines = re.findall("consensus_opt: (?!Advice: The link holds the job up)(.+)", output)
+    start, *choices, ending, time, link, model = lines
     start, *at_once = re.split(r" (?=At step)", start)
     choices = [*at_once, *choices]
     assert re.match(r"Training starts on 2 workers .* with auto\S*\.", start), output
@@ -52,7 +54,7 @@ def test_a_healthy_job_logs_its_start_its_choice_and_its_summary(method: str) ->
 @pytest.mark.parametrize(
     ("flags", "method", "measured"),
     [
-        ([], "quantized_gradients", "quantization_error"),
+        pytest.param([], "quantized_gradients", "quantization_error", marks=long),
         (["--method=auto(link=15)"], "low_rank_gradients", "distance"),
     ],
     ids=["quantized", "auto"],

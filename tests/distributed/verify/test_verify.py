@@ -41,7 +41,7 @@ def with_fault(fault: str, *options: str) -> str:
 @pytest.mark.parametrize(
     ("launcher", "ranks", "names", "passed", "not_run"),
     [
-        ("torchrun", 4, ["DDP", "FSDP2", "MPI"], 17, 7),
+        pytest.param("torchrun", 4, ["DDP", "FSDP2", "MPI"], 17, 7, marks=long),
         pytest.param(
             "deepspeed", 4, ["ZeRO", "DeepSpeed"], 13, 0, marks=[pytest.mark.deepspeed, long]
         ),
@@ -49,13 +49,14 @@ def with_fault(fault: str, *options: str) -> str:
         pytest.param(
             "horovodrun-gloo", 2, ["Horovod", HOOK], 9, 2, marks=[pytest.mark.horovod, long]
         ),
+        ("torchrun", 4, ["FSDP2: local steps", "FSDP2: low"], 2, 0),
         pytest.param("deepspeed", 2, ["ZeRO: local steps"], 1, 0, marks=pytest.mark.deepspeed),
         pytest.param("mpirun", 2, ["MPI: DPPF", "MPI: low"], 2, 0, marks=pytest.mark.mpi),
         pytest.param(
             "horovodrun-gloo", 2, ["Horovod: DPPF", "Horovod: low"], 2, 0, marks=pytest.mark.horovod
         ),
     ],
-    ids=[*LAUNCHERS, *(f"{name}-one row" for name in LAUNCHERS[1:])],
+    ids=[*LAUNCHERS, *(f"{name}-one row" for name in LAUNCHERS)],
 )
 def test_it_passes_under_each_launcher(
     launcher: str, ranks: int, names: list[str], passed: int, not_run: int

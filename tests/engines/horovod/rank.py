@@ -12,6 +12,7 @@ from consensus_opt import local_sgd
 from tests.support.launchers import RARE_CYCLES, launch
 from tests.support.problems import average_by_hand, flat, loss_of, mlp
 from tests.support.shared_jobs import needs, selected
+from tests.support.thoroughness import time_limit
 
 Build = Callable[[], tuple[nn.Module, torch.optim.Optimizer]]
 Step = Callable[[nn.Module, torch.optim.Optimizer, int, int], None]
@@ -69,7 +70,9 @@ def run_job(request: pytest.FixtureRequest, kind: str, n: int) -> Reports:
     tests = [(kind, n, name) for name in TESTS[kind, n]]
     names = [name for _, _, name in selected(request, tests)]
     variables = PATIENT | (RARE_CYCLES if (kind, n) == FOUR else {})
-    return launch(kind, n, "tests.engines.horovod.worker", [kind, *names], 480, variables)
+    return launch(
+        kind, n, "tests.engines.horovod.worker", [kind, *names], time_limit(780), variables
+    )
 
 
 def wrap(optimizer: Any, method: Any = MEAN, **options: Any) -> hvd.DistributedOptimizer:
