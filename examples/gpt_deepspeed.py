@@ -29,7 +29,8 @@ for _ in range(options.steps):
     engine.backward(loss_of(engine, train, options, options.batch_size))
     engine.step()
 
-result = report(engine, test, options)  # on all ranks, because the weights are sharded
+with deepspeed.consensus_of(engine).averaged():  # the replicas' mean, whatever the method is
+    result = report(engine, test, options)
 if dist.get_rank() == 0:
     print(result)
 dist.destroy_process_group()
