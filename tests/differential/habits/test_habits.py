@@ -33,7 +33,7 @@ CASES = [
     )
     for job, (_, engines) in JOBS.items()
     for engine in engines
-    for seed in range(16 if LONG else 1)
+    for seed in range(21 if LONG else 1)
 ]
 
 
