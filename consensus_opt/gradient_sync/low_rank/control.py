@@ -36,9 +36,7 @@ MAX_LAG = 16.0
 EARLY_LAG = 0.02
 """The lag is also limited to this share of the steps so far, even where that is less than a step.
 
-Early gradients have a few large directions, which the first vectors carry. So a small lag hides
-that all other directions wait for many steps, and with large batches a training never makes up for
-that delay.
+With large batches, a short training did not make up for an early lag of one step (docs/results.md).
 """
 MAX_DRIFT = 0.1
 """The most that a steady deviation of a worker may add to its residual, relative to the noise."""
